@@ -1,9 +1,9 @@
 //! Who sends a request, and whether it may: the same for remoting and gRPC.
 //!
 //! Authentication makes a [`Principal`]. A protocol decodes its request once, into a type that is
-//! [`AccessControlled`], and [`Principal::authorize`] wraps it in [`Authorized`]. The functions of
-//! `messaging` take only that, so the check cannot be left out, and it has seen the names that they
-//! use. The decisions themselves are in [`broker_core::access`].
+//! [`AccessControlledRequest`], and [`Principal::authorize`] wraps it in [`Authorized`]. The
+//! functions of `messaging` take only that, so the check cannot be left out, and it has seen the
+//! names that they use. The decisions themselves are in [`broker_core::access`].
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -361,7 +361,7 @@ struct CachedPermission {
 }
 
 /// A decoded request that says which permissions it needs.
-pub(crate) trait AccessControlled {
+pub(crate) trait AccessControlledRequest {
     /// Its remoting code. Whitelists and the audit log name the request by it, in both protocols.
     fn code(&self) -> i32;
 
@@ -449,7 +449,7 @@ impl Principal {
     ///
     /// If a permission is missing. The refusal is counted and logged.
     #[inline]
-    pub(crate) fn authorize<R: AccessControlled>(
+    pub(crate) fn authorize<R: AccessControlledRequest>(
         &self,
         request: R,
     ) -> Result<Authorized<R>, RequestError> {

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use broker_core::BrokerState;
-use broker_core::service::{ServiceExecutor, ServiceRunner};
+use broker_core::service::{ServiceExecutionMode, ServiceRunner};
 
 use crate::master_services::{MasterServiceSupervisor, MasterServices};
 use crate::replication::acting_master::ActingMaster;
@@ -25,9 +25,9 @@ impl BackgroundServices {
     /// A broker whose store has no threads is simulated, and its services have none either.
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         let executor = if state.store.config().background_threads {
-            ServiceExecutor::Threads(Arc::clone(&state.node.clock))
+            ServiceExecutionMode::Threads(Arc::clone(&state.node.clock))
         } else {
-            ServiceExecutor::Manual
+            ServiceExecutionMode::Manual
         };
         let runner = |name| ServiceRunner::new(name, executor.clone());
         Self {

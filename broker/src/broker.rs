@@ -29,7 +29,9 @@ use broker_core::node::stats::BrokerStatsManager;
 use broker_core::node::store_config::store_config;
 use broker_core::node::{BrokerLifecyclePhase, BrokerNode, BrokerNodeParts};
 use broker_core::state::BrokerMetadata;
-use broker_core::state_log::{StateLog, StateLogMetadataManagers, StateRecordError, UserCipher};
+use broker_core::state_log::{
+    StateLog, StateLogMetadataManagers, StateRecordError, UserRecordCipher,
+};
 use broker_core::{BrokerState, config_file};
 use config::broker::BrokerRole;
 use remoting::server::{self, ServerConfig};
@@ -46,7 +48,7 @@ use tokio_util::sync::CancellationToken;
 use crate::append::group_commit;
 use crate::authorization::{Authorizer, watch_accounts};
 use crate::background::BackgroundServices;
-use crate::context::BrokerServices;
+use crate::context::BrokerContext;
 use crate::http::HealthProbeState;
 use crate::master_services::MasterServices;
 use crate::processor::{self, RequestDispatcher};
@@ -148,7 +150,7 @@ fn warn_of_lost_topics(state: &BrokerState) {
 pub struct Broker {
     /// The state that all parts share.
     pub state: Arc<BrokerState>,
-    services: Arc<BrokerServices>,
+    services: Arc<BrokerContext>,
     ha: Arc<HaService>,
     health: Arc<HealthProbeState>,
     stop: CancellationToken,
@@ -231,7 +233,7 @@ impl Broker {
             }
         };
         let broker = Arc::new(Self {
-            services: Arc::new(BrokerServices {
+            services: Arc::new(BrokerContext {
                 state: Arc::clone(&state),
                 dledger: OnceLock::new(),
             }),
@@ -828,8 +830,11 @@ fn load_state_log(
         groups: Arc::clone(&tables.groups),
         users: Arc::clone(&tables.users),
         unlogged,
-        user_cipher: settings.credentials.as_deref().and_then(UserCipher::new),
-        other_user_cipher: other_credentials.and_then(UserCipher::new),
+        user_cipher: settings
+            .credentials
+            .as_deref()
+            .and_then(UserRecordCipher::new),
+        other_user_cipher: other_credentials.and_then(UserRecordCipher::new),
     });
     catch_up()?;
     if !log.is_attached() {

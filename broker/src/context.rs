@@ -10,14 +10,14 @@ use crate::replication::dledger::service::DLedgerHandle;
 use crate::replication::ha;
 
 /// The running parts that requests may command or ask.
-pub(crate) struct BrokerServices {
+pub(crate) struct BrokerContext {
     /// The state that all parts share.
     pub(crate) state: Arc<BrokerState>,
     /// The dledger group, if the broker is a member of one.
     pub(crate) dledger: OnceLock<DLedgerHandle>,
 }
 
-impl BrokerServices {
+impl BrokerContext {
     /// Whether the broker serves clients; the error says why not.
     pub(crate) fn ready(&self) -> Result<(), ProbeFailure> {
         let broker = &self.state;

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::delay::delivery::DueMessageDestination;
-use broker_core::service::{NextStep, Service, ServiceExecutor, ServiceRunner, ServiceSignal};
+use broker_core::service::{
+    NextServiceStep, Service, ServiceExecutionMode, ServiceRunner, ServiceSignal,
+};
 
 use crate::pop::revive::PopReviveService;
 use crate::transaction::transaction_check::TransactionCheckService;
@@ -23,7 +25,7 @@ pub struct MasterServices {
 }
 
 impl MasterServices {
-    pub(crate) fn new(state: &Arc<BrokerState>, executor: &ServiceExecutor) -> Self {
+    pub(crate) fn new(state: &Arc<BrokerState>, executor: &ServiceExecutionMode) -> Self {
         let runner = |name| ServiceRunner::new(name, executor.clone());
         Self {
             state: Arc::clone(state),
@@ -84,17 +86,17 @@ impl Service for MasterServiceSupervisor {
         self.services.state.node.role.signal()
     }
 
-    fn step(&mut self) -> NextStep {
+    fn step(&mut self) -> NextServiceStep {
         if !self.services.state.node.is_master() {
             self.finish();
-            return NextStep::Idle;
+            return NextServiceStep::Idle;
         }
         self.is_leading = true;
         match self.services.start(&DueMessageDestination::OwnLog) {
-            Ok(()) => NextStep::Idle,
+            Ok(()) => NextServiceStep::Idle,
             Err(error) => {
                 tracing::error!(%error, "cannot start a service of the master, such as the delivery of delayed messages; will try again");
-                NextStep::Retry(RETRY_AFTER)
+                NextServiceStep::Retry(RETRY_AFTER)
             }
         }
     }

@@ -11,7 +11,7 @@ use broker_core::metadata::topic::placement::OrderTopicQueueLayout;
 use broker_core::metadata::topic::{Topic, perm};
 use broker_core::state::MetadataAckLevel;
 use futures::future::join_all;
-use protocol::placement::OrderQueues;
+use protocol::placement::OrderTopicQueueCounts;
 use protocol::{RemotingCommand, request_code, response_code};
 use tokio_util::sync::CancellationToken;
 
@@ -24,11 +24,11 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(30);
 /// The same after a round that has failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The response to GET_ORDER_QUEUES: [`OrderQueues`] as text, by topic.
-type OrderQueuesTable = BTreeMap<String, String>;
+/// The response to GET_ORDER_QUEUES: [`OrderTopicQueueCounts`] as text, by topic.
+type OrderQueueCountsByTopic = BTreeMap<String, String>;
 
 /// What this group tells the others.
-pub(crate) fn own_table(broker: &BrokerState) -> OrderQueuesTable {
+pub(crate) fn own_table(broker: &BrokerState) -> OrderQueueCountsByTopic {
     let table = broker.metadata.topics.table();
     let rows = table.iter().filter_map(|topic| {
         let mut queues = topic.placement.as_ref()?.queues.clone().unwrap_or_default();
@@ -43,7 +43,7 @@ pub(crate) fn own_table(broker: &BrokerState) -> OrderQueuesTable {
 
 /// Enters this group into a list. Only settings count: a name server also shows queues as read-only
 /// while a broker is restarted.
-fn set_own_queues(broker: &BrokerState, topic: &Topic, queues: &mut OrderQueues) {
+fn set_own_queues(broker: &BrokerState, topic: &Topic, queues: &mut OrderTopicQueueCounts) {
     let own = broker.node.name();
     if perm::is_writable(broker.node.config().broker_permission) {
         queues.set(own, topic.config.writable_queues());
@@ -96,7 +96,7 @@ async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
         .map(|address| (broker.master_client).invoke(address, request.clone(), FORWARD_TIMEOUT));
     let responses = join_all(calls).await;
     let is_complete = is_registered && responses.iter().all(Result::is_ok);
-    let mut tables: Vec<(&str, OrderQueuesTable)> = Vec::new();
+    let mut tables: Vec<(&str, OrderQueueCountsByTopic)> = Vec::new();
     for (group, response) in masters.keys().zip(responses) {
         match response {
             Ok(response) if response.is_success() => match response.json() {
@@ -117,9 +117,14 @@ async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
     let lost = config.lost_broker_groups.split(';').map(str::trim);
     let lost: Vec<&str> = lost.filter(|group| *group != own).collect();
     let next = |topic: &Topic, placement: &OrderTopicQueueLayout| {
-        let first = || is_complete.then(OrderQueues::default);
+        let first = || is_complete.then(OrderTopicQueueCounts::default);
         let mut queues = placement.queues.clone().or_else(first)?;
-        let list = |table: &OrderQueuesTable| table.get(topic.name())?.parse::<OrderQueues>().ok();
+        let list = |table: &OrderQueueCountsByTopic| {
+            table
+                .get(topic.name())?
+                .parse::<OrderTopicQueueCounts>()
+                .ok()
+        };
         let answers = Vec::from_iter(tables.iter().map(|(group, table)| (*group, list(table))));
         // A former name that answers is the group from whose backup this one was restored.
         let gone = lost.iter().copied().chain(topic.former_order_writer(own));

@@ -532,9 +532,9 @@ impl NamesrvRegistrationWorker {
                 server.changed_topics.clear();
                 let known = server.is_registered() && server.broker_id == role.broker_id;
                 let first = match known {
-                    true if full.needs_frames() => RegistrationVersionQueryMode::Ask,
-                    true if ask_first => RegistrationVersionQueryMode::AskOnly,
-                    _ => RegistrationVersionQueryMode::Tell,
+                    true if full.needs_frames() => QueryDataVersionMode::Ask,
+                    true if ask_first => QueryDataVersionMode::AskOnly,
+                    _ => QueryDataVersionMode::Tell,
                 };
                 let call = full
                     .clone()
@@ -588,7 +588,7 @@ impl NamesrvRegistrationWorker {
                     self.client.clone(),
                     address,
                     timeout(broker),
-                    RegistrationVersionQueryMode::Tell,
+                    QueryDataVersionMode::Tell,
                 );
                 runtime::task::spawn_in(&mut self.calls, call);
             }
@@ -623,7 +623,7 @@ impl NamesrvRegistrationWorker {
             self.client.clone(),
             address,
             timeout(broker),
-            RegistrationVersionQueryMode::Tell,
+            QueryDataVersionMode::Tell,
         );
         runtime::task::spawn_in(&mut self.calls, call);
     }
@@ -875,7 +875,7 @@ enum RegistrationTopics<'a> {
 
 /// What a registration begins with.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum RegistrationVersionQueryMode {
+enum QueryDataVersionMode {
     /// Nothing: all topics are sent.
     Tell,
     /// A request that asks whether the name server has this version of the table. If so, only a
@@ -1039,7 +1039,7 @@ impl RegistrationRequest {
         client: RemotingClient,
         address: SocketAddr,
         timeout: Duration,
-        first: RegistrationVersionQueryMode,
+        first: QueryDataVersionMode,
     ) -> NamesrvRegistrationOutcome {
         NamesrvRegistrationOutcome {
             address,
@@ -1056,16 +1056,16 @@ impl RegistrationRequest {
         client: &RemotingClient,
         address: &str,
         timeout: Duration,
-        first: RegistrationVersionQueryMode,
+        first: QueryDataVersionMode,
     ) -> Result<RegistrationResponse, RegistrationError> {
         let connection = client.connection(address).await?;
         let (mut is_known, mut next) = (false, 0);
-        if first != RegistrationVersionQueryMode::Tell {
+        if first != QueryDataVersionMode::Tell {
             let response = call(client, address, self.version_query.clone(), timeout).await?;
             is_known = response.ext("changed") == Some("false");
         }
         let response = match is_known {
-            true if first == RegistrationVersionQueryMode::AskOnly => {
+            true if first == QueryDataVersionMode::AskOnly => {
                 return Ok(RegistrationResponse {
                     connection,
                     order_topics: None,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::service::{NextStep, Service, ServiceSignal};
+use broker_core::service::{NextServiceStep, Service, ServiceSignal};
 
 use crate::retention::lite_expiry::LiteTopicExpiryScanner;
 
@@ -29,7 +29,7 @@ impl Service for StateLogService {
         self.state.state_log.signal()
     }
 
-    fn step(&mut self) -> NextStep {
+    fn step(&mut self) -> NextServiceStep {
         self.state.state_log.tick();
         if !self.state.metadata_sync.is_initial_copy() {
             self.state.state_log.apply_users();
@@ -40,7 +40,7 @@ impl Service for StateLogService {
             self.json_exported_at = now;
             export(&self.state);
         }
-        NextStep::After(TICK)
+        NextServiceStep::After(TICK)
     }
 
     fn finish(&mut self) {

@@ -29,7 +29,7 @@ use self::raft::RaftThread;
 use self::requests::ControllerPortService;
 pub(crate) use self::requests::{ControllerRequestProcessor, is_admin_request};
 pub(crate) use self::settings::ControllerSettings;
-pub use self::settings::InvalidControllerKey;
+pub use self::settings::InvalidControllerConfigKey;
 use self::state::SharedControllerState;
 use self::transport::{ControllerRaftThreadEvent, MAX_QUEUED_MESSAGES, RaftPeerSender};
 

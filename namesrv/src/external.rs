@@ -18,7 +18,7 @@ pub(crate) type ExternalAddressFn = Box<dyn Fn(&str) -> Option<String>>;
 
 /// Whom a port of the name server is for.
 #[derive(Clone)]
-pub(crate) enum PortAudience {
+pub(crate) enum PortExposure {
     /// Brokers, and clients that reach their registered addresses.
     Internal,
     /// Clients that are told the addresses in `EXTERNAL_ADDRESSES`, and change nothing.

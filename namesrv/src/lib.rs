@@ -18,7 +18,7 @@ pub mod route_info;
 mod server;
 mod state;
 
-pub use self::controller::{ControllerStartError, InvalidControllerKey};
+pub use self::controller::{ControllerStartError, InvalidControllerConfigKey};
 pub use config::namesrv::NamesrvConfig;
 pub use external::BrokerAddressForClientFn;
 pub use server::{NameServer, NamesrvStartError};

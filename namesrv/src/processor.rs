@@ -13,7 +13,7 @@ use protocol::body::{
     BrokerMemberGroup, DataVersion, GetBrokerMemberGroupResponseBody, KVTable, RegisterBrokerBody,
     TopicList, TopicRouteData,
 };
-use protocol::command::DetachedReplyTarget;
+use protocol::command::OwnedResponseCorrelation;
 use protocol::constants::{EXTERNAL_ADDRESSES, ORDER_TOPIC_CONFIG};
 use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
 use protocol::{
@@ -25,7 +25,7 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use crate::controller::{ControllerRequestProcessor, is_admin_request};
-use crate::external::{self, ExternalAddressFn, PortAudience};
+use crate::external::{self, ExternalAddressFn, PortExposure};
 use crate::route_info::{BrokerRegistration, BrokerUnregistration, TopicNameRange};
 use crate::state::NamesrvState;
 
@@ -45,7 +45,7 @@ pub(crate) struct NamesrvRequestProcessor {
     /// One permit for each byte of the requests that wait to write a file.
     pub(crate) pending_writes: Arc<Semaphore>,
     pub(crate) state: Arc<NamesrvState>,
-    pub(crate) audience: PortAudience,
+    pub(crate) audience: PortExposure,
     pub(crate) controller: Option<Arc<ControllerRequestProcessor>>,
 }
 
@@ -265,19 +265,19 @@ impl NamesrvRequestProcessor {
     }
 
     fn is_external(&self) -> bool {
-        matches!(self.audience, PortAudience::External)
+        matches!(self.audience, PortExposure::External)
     }
 
     /// `None` if this client is told the registered addresses.
     fn address_mapping(&self, connection: &Connection) -> Option<ExternalAddressFn> {
         match &self.audience {
-            PortAudience::Internal => None,
-            PortAudience::External => {
+            PortExposure::Internal => None,
+            PortExposure::External => {
                 let kv = self.state.kv.read();
                 let table = kv.list(EXTERNAL_ADDRESSES).cloned().unwrap_or_default();
                 Some(Box::new(move |address: &str| table.get(address).cloned()))
             }
-            PortAudience::Published(published) => {
+            PortExposure::Published(published) => {
                 let address = published(connection.peer().ip())?;
                 Some(Box::new(move |_: &str| Some(address.clone())))
             }
@@ -575,7 +575,7 @@ impl NamesrvRequestProcessor {
             ));
         };
         let (state, connection) = (self.state.clone(), connection.clone());
-        let request = DetachedReplyTarget {
+        let request = OwnedResponseCorrelation {
             opaque: command.opaque,
             serialize_type: command.serialize_type,
             oneway: command.is_oneway(),
@@ -711,7 +711,7 @@ mod tests {
         let processor = NamesrvRequestProcessor {
             pending_writes: Arc::new(Semaphore::new(MIN_REQUEST_WEIGHT)),
             state,
-            audience: PortAudience::Internal,
+            audience: PortExposure::Internal,
             controller: None,
         };
         let address = "127.0.0.1:1".parse().unwrap();

@@ -115,7 +115,7 @@ pub struct RegisterBrokerResult {
 /// that this name server does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("register broker failed")]
-pub struct RegistrationRejected;
+pub struct FullRegistrationRequired;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerUnregistration {
@@ -173,7 +173,7 @@ impl RouteInfoManager {
         r: BrokerRegistration,
         options: RouteInfoManagerOptions,
         now_ms: i64,
-    ) -> Result<RegisterBrokerResult, RegistrationRejected> {
+    ) -> Result<RegisterBrokerResult, FullRegistrationRequired> {
         let BrokerRegistration {
             cluster,
             broker_name,
@@ -202,7 +202,7 @@ impl RouteInfoManager {
             .get(broker_name)
             .is_some_and(|g| g.addrs.contains_key(broker_id));
         if !known_id && r.topics.len() == 1 {
-            return Err(RegistrationRejected);
+            return Err(FullRegistrationRequired);
         }
 
         self.clusters

@@ -19,9 +19,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::controller::{
     ControllerRequestProcessor, ControllerServer, ControllerSettings, ControllerStartError,
-    InvalidControllerKey,
+    InvalidControllerConfigKey,
 };
-use crate::external::{BrokerAddressForClientFn, PortAudience};
+use crate::external::{BrokerAddressForClientFn, PortExposure};
 use crate::kv_config::{self, KvConfigManager};
 use crate::processor::{MAX_PENDING_WRITE_BYTES, NamesrvRequestProcessor};
 use crate::state::NamesrvState;
@@ -44,7 +44,7 @@ pub enum NamesrvStartError {
     #[error(transparent)]
     KvConfig(#[from] kv_config::KvConfigError),
     #[error(transparent)]
-    ControllerKey(#[from] InvalidControllerKey),
+    ControllerKey(#[from] InvalidControllerConfigKey),
     #[error(transparent)]
     Controller(#[from] ControllerStartError),
 }
@@ -93,7 +93,7 @@ impl NameServer {
     /// Starts a name server; it listens when this returns. Port 0 takes a free port, see
     /// [`NameServer::address`].
     pub async fn start(config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
-        Self::start_as(config, true, PortAudience::External)
+        Self::start_as(config, true, PortExposure::External)
     }
 
     /// Starts the name server of a single broker behind a port mapping. `externalListenPort` then
@@ -102,7 +102,7 @@ impl NameServer {
         config: NamesrvConfig,
         published: BrokerAddressForClientFn,
     ) -> Result<Self, NamesrvStartError> {
-        Self::start_as(config, true, PortAudience::Published(published))
+        Self::start_as(config, true, PortExposure::Published(published))
     }
 
     /// Starts only the controller, like upstream's `mqcontroller`. [`NameServer::address`] is that
@@ -110,13 +110,13 @@ impl NameServer {
     pub async fn start_controller(mut config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
         config.enable_controller_in_namesrv = true;
         config.external_listen_port = 0;
-        Self::start_as(config, false, PortAudience::External)
+        Self::start_as(config, false, PortExposure::External)
     }
 
     fn start_as(
         config: NamesrvConfig,
         serves_routes: bool,
-        second_port: PortAudience,
+        second_port: PortExposure,
     ) -> Result<Self, NamesrvStartError> {
         let ip: IpAddr = config
             .bind_address
@@ -184,7 +184,7 @@ impl NameServer {
             }
         };
         let in_hand = Arc::new(Semaphore::new(MAX_PENDING_WRITE_BYTES));
-        let accept = |listener: TcpListener, audience: PortAudience| {
+        let accept = |listener: TcpListener, audience: PortExposure| {
             let processor = Arc::new(NamesrvRequestProcessor {
                 pending_writes: in_hand.clone(),
                 state: state.clone(),
@@ -202,7 +202,7 @@ impl NameServer {
             .or(controller.as_ref().map(|c| c.0))
             .unwrap_or(address);
         let mut tasks =
-            Vec::from_iter(listener.map(|listener| accept(listener, PortAudience::Internal)));
+            Vec::from_iter(listener.map(|listener| accept(listener, PortExposure::Internal)));
         tasks.extend(external.map(|listener| accept(listener, second_port)));
         tasks.push(runtime::task::spawn(
             state.clone().run_unregistrations(waiting, shutdown.clone()),

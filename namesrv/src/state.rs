@@ -20,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 use crate::kv_config::{self, KvConfigManager, read_if_exists, write_atomically};
 use crate::metrics::NamesrvMetrics;
 use crate::route_info::{
-    BrokerRegistration, BrokerUnregistration, ConnectionId, MinBrokerIdChanged,
-    RegisterBrokerResult, RegistrationRejected, RouteInfoManager, RouteInfoManagerOptions,
+    BrokerRegistration, BrokerUnregistration, ConnectionId, FullRegistrationRequired,
+    MinBrokerIdChanged, RegisterBrokerResult, RouteInfoManager, RouteInfoManagerOptions,
 };
 
 /// Time between the start and the first search for silent brokers, as in upstream's
@@ -93,7 +93,7 @@ impl NamesrvState {
         registration: BrokerRegistration,
         connection: &Arc<Connection>,
         config: &NamesrvConfig,
-    ) -> Result<RegisterBrokerResult, RegistrationRejected> {
+    ) -> Result<RegisterBrokerResult, FullRegistrationRequired> {
         // The connection is stored before the entry, so every entry that can be found has its
         // connection.
         self.broker_connections

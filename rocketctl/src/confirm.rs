@@ -7,7 +7,7 @@ use clap::Args;
 
 /// What a command is about to do to messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MessageLoss {
+pub(crate) enum MessageLossKind {
     /// They stay stored, but consumers do not get them. This is easily done by mistake, so a script
     /// must say `--yes`.
     Hidden,
@@ -28,19 +28,22 @@ impl ConfirmArgs {
         if !accept_loss {
             return Ok(());
         }
-        self.confirm(MessageLoss::Deleted, "Acknowledged messages may be lost")
+        self.confirm(
+            MessageLossKind::Deleted,
+            "Acknowledged messages may be lost",
+        )
     }
 
     /// Fails unless the command may go ahead. Call it before the first change. `effect` is a
     /// sentence without its period.
-    pub(crate) fn confirm(&self, loss: MessageLoss, effect: &str) -> Result<()> {
+    pub(crate) fn confirm(&self, loss: MessageLossKind, effect: &str) -> Result<()> {
         if self.yes {
             return Ok(());
         }
         let input = std::io::stdin();
         if !input.is_terminal() {
             ensure!(
-                loss == MessageLoss::Deleted,
+                loss == MessageLossKind::Deleted,
                 "{effect}. Nothing was changed; add --yes to do it"
             );
             return Ok(());

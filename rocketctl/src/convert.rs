@@ -121,7 +121,7 @@ fn number(value: &Value) -> i64 {
 
 /// Who chooses the master of a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum MasterElection {
+enum MasterElectionMode {
     #[default]
     None,
     DLedger,
@@ -144,7 +144,7 @@ struct ClusterToConvert<'a> {
     name: String,
     broker_groups: i64,
     slaves: i64,
-    election: MasterElection,
+    election: MasterElectionMode,
     /// The old operator says SYNC or ASYNC, and otherwise the files do.
     waits_for_slaves: Option<bool>,
     /// Text of broker.conf.
@@ -173,7 +173,7 @@ impl ClusterToConvert<'_> {
         }
         let mut failover = None;
         let (mode, replicas) = match (self.election, self.slaves) {
-            (MasterElection::Controller, slaves) => {
+            (MasterElectionMode::Controller, slaves) => {
                 let (mode, settings) = self.failover(&mut config, waits == Some(true));
                 failover = Some(settings);
                 if slaves == 0 {
@@ -182,7 +182,7 @@ impl ClusterToConvert<'_> {
                 }
                 (mode, slaves.max(1) + 1)
             }
-            (MasterElection::DLedger, slaves) => {
+            (MasterElectionMode::DLedger, slaves) => {
                 // A majority needs an odd number of members.
                 let members = ((slaves + 1) | 1).clamp(3, 9);
                 if members != slaves + 1 {
@@ -193,10 +193,10 @@ impl ClusterToConvert<'_> {
                 }
                 ("dledger", members)
             }
-            (MasterElection::None, 0) if self.broker_groups == 1 => ("single-master", 1),
-            (MasterElection::None, 0) => ("multi-master", 1),
-            (MasterElection::None, slaves) if waits == Some(true) => ("2m-2s-sync", slaves + 1),
-            (MasterElection::None, slaves) => ("2m-2s-async", slaves + 1),
+            (MasterElectionMode::None, 0) if self.broker_groups == 1 => ("single-master", 1),
+            (MasterElectionMode::None, 0) => ("multi-master", 1),
+            (MasterElectionMode::None, slaves) if waits == Some(true) => ("2m-2s-sync", slaves + 1),
+            (MasterElectionMode::None, slaves) => ("2m-2s-async", slaves + 1),
         };
         let broker =
             json!({"groups": self.broker_groups, "replicasPerGroup": replicas, "config": config});
@@ -236,7 +236,7 @@ impl ClusterToConvert<'_> {
 
     fn converted(self, mut spec: Map<String, Value>) -> ConvertedCluster {
         let mut warnings = self.warnings;
-        if self.election == MasterElection::Controller {
+        if self.election == MasterElectionMode::Controller {
             let before = spec.get("nameServer").map_or(0, |n| number(&n["replicas"]));
             let replicas = if before >= 5 { 5 } else { 3 };
             if before != 0 && before != replicas {
@@ -353,8 +353,8 @@ fn convert_broker(
         broker_groups: number(&spec["size"]).max(1),
         slaves: number(&spec["replicaPerGroup"]),
         election: match spec["clusterMode"].as_str() {
-            Some("CONTROLLER") => MasterElection::Controller,
-            _ => MasterElection::None,
+            Some("CONTROLLER") => MasterElectionMode::Controller,
+            _ => MasterElectionMode::None,
         },
         waits_for_slaves: spec["replicationMode"].as_str().map(|mode| mode == "SYNC"),
         ..ClusterToConvert::default()
@@ -439,15 +439,17 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
                 .map(|value| value.trim().to_owned())
         };
         for (key, election) in [
-            ("enableDLegerCommitLog", MasterElection::DLedger),
-            ("enableControllerMode", MasterElection::Controller),
+            ("enableDLegerCommitLog", MasterElectionMode::DLedger),
+            ("enableControllerMode", MasterElectionMode::Controller),
         ] {
             if value(key).as_deref() == Some("true") {
                 old.election = election;
             }
         }
         // With elections the configured role means nothing.
-        if old.election == MasterElection::None && value("brokerRole").as_deref() == Some("SLAVE") {
+        if old.election == MasterElectionMode::None
+            && value("brokerRole").as_deref() == Some("SLAVE")
+        {
             old.slaves += replicas;
             continue;
         }
@@ -459,7 +461,7 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
             old.broker_confs = files;
         }
     }
-    if old.election != MasterElection::None {
+    if old.election != MasterElectionMode::None {
         // The members of a group are in one StatefulSet or in several, and have the same name.
         let groups = i64::try_from(names.len()).unwrap_or(1).max(1);
         (old.broker_groups, old.slaves) =

@@ -32,7 +32,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::client::admin;
-use crate::confirm::{ConfirmArgs, MessageLoss};
+use crate::confirm::{ConfirmArgs, MessageLossKind};
 use crate::output::{OutputFormat, sanitize, time};
 use crate::time_args::{duration, now_ms};
 
@@ -456,7 +456,7 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         .collect();
     if let Some(group) = args.group.as_ref().filter(|_| !tags.is_empty()) {
         let effect = format!("The group {group} will skip messages with other tags");
-        args.confirm.confirm(MessageLoss::Hidden, &effect)?;
+        args.confirm.confirm(MessageLossKind::Hidden, &effect)?;
     }
     // What a group has not read in its other queues must not be skipped.
     let from_first = match &args.group {

@@ -88,25 +88,25 @@ pub enum SendAckPayload {
     /// The complete frame, for a request that is no send.
     Frame(Box<Bytes>),
     /// Nothing is sent. A waiting task gets the code and the remark.
-    Notifier(Arc<SendAckNotifier>),
+    Notifier(Arc<DurabilityWaiter>),
 }
 
 /// The outcome for a task that waits for the log.
 #[derive(Debug, Default)]
-pub struct SendAckNotifier {
+pub struct DurabilityWaiter {
     outcome: OnceLock<(i32, Option<String>)>,
     notify: Notify,
 }
 
-impl PartialEq for SendAckNotifier {
+impl PartialEq for DurabilityWaiter {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
     }
 }
 
-impl Eq for SendAckNotifier {}
+impl Eq for DurabilityWaiter {}
 
-impl SendAckNotifier {
+impl DurabilityWaiter {
     /// Wakes the task with this response code.
     pub fn complete(&self, code: i32, remark: Option<&str>) {
         let remark =
@@ -157,7 +157,7 @@ impl SendAck {
     /// For a task that waits for the records up to `end_phy_offset`, which it has appended in this
     /// epoch.
     pub fn with_notifier(
-        notifier: Arc<SendAckNotifier>,
+        notifier: Arc<DurabilityWaiter>,
         (end_phy_offset, ack_epoch): (u64, u64),
         request_bytes: usize,
         received_at: Instant,
@@ -188,13 +188,13 @@ pub struct PendingSendAck {
 }
 
 #[derive(Debug)]
-struct QueuedSendAck {
+struct SendAckWithConnection {
     /// `None` if a task waits, see [`SendAckPayload::Notifier`].
     connection: Option<Arc<Connection>>,
     ack: SendAck,
 }
 
-impl QueuedSendAck {
+impl SendAckWithConnection {
     fn connection_id(&self) -> Option<u64> {
         self.connection.as_deref().map(Connection::id)
     }
@@ -339,11 +339,11 @@ impl EpochEndWatermarks {
 /// All waiting responses.
 #[derive(Debug)]
 pub struct PendingSendAckTable {
-    confirmed: WatermarkWaiters<QueuedSendAck>,
-    flushed: WatermarkWaiters<QueuedSendAck>,
-    replicated: WatermarkWaiters<QueuedSendAck>,
-    flushed_replicated: WatermarkWaiters<QueuedSendAck>,
-    written: WatermarkWaiters<QueuedSendAck>,
+    confirmed: WatermarkWaiters<SendAckWithConnection>,
+    flushed: WatermarkWaiters<SendAckWithConnection>,
+    replicated: WatermarkWaiters<SendAckWithConnection>,
+    flushed_replicated: WatermarkWaiters<SendAckWithConnection>,
+    written: WatermarkWaiters<SendAckWithConnection>,
     /// Whether a send has ever waited for a slave. It is set before the watermarks are read again.
     has_waited_for_slave: AtomicBool,
     /// Code and remark for a send whose slaves have not answered in time.
@@ -446,7 +446,7 @@ impl PendingSendAckTable {
             self.has_waited_for_slave.store(true, Ordering::SeqCst);
         }
         let (end, bytes, epoch) = (ack.end_phy_offset, ack.request_bytes, ack.ack_epoch);
-        let waiting = QueuedSendAck { connection, ack };
+        let waiting = SendAckWithConnection { connection, ack };
         // This is counted first, because another thread may send the response at any time.
         self.in_flight_bytes
             .fetch_add(count(bytes), Ordering::Relaxed);
@@ -588,7 +588,8 @@ impl PendingSendAckTable {
     pub fn expire(&self, before: Instant, replicated: u64) {
         let is_elected = self.slave_timeout_response.0 != response_code::FLUSH_SLAVE_TIMEOUT;
         for level in [SendAckLevel::Flushed, SendAckLevel::FlushedReplicated] {
-            let may_be_cut = |w: &QueuedSendAck| is_elected && w.ack.end_phy_offset > replicated;
+            let may_be_cut =
+                |w: &SendAckWithConnection| is_elected && w.ack.end_phy_offset > replicated;
             let unknown = self.take(level, |w| w.ack.received_at <= before && may_be_cut(w));
             self.give(unknown, Some(self.slave_timeout_response));
             let done = self.take(level, |w| w.ack.received_at <= before && !may_be_cut(w));
@@ -605,16 +606,16 @@ impl PendingSendAckTable {
     fn take(
         &self,
         level: SendAckLevel,
-        is_done: impl Fn(&QueuedSendAck) -> bool,
-    ) -> Vec<QueuedSendAck> {
+        is_done: impl Fn(&SendAckWithConnection) -> bool,
+    ) -> Vec<SendAckWithConnection> {
         self.queue(level).take(|_, waiting| is_done(waiting))
     }
 
-    fn give(&self, mut done: Vec<QueuedSendAck>, failure: Option<(i32, &str)>) {
+    fn give(&self, mut done: Vec<SendAckWithConnection>, failure: Option<(i32, &str)>) {
         let bytes: usize = done.iter().map(|w| w.ack.request_bytes).sum();
         self.in_flight_bytes
             .fetch_sub(count(bytes), Ordering::Relaxed);
-        done.sort_by_key(QueuedSendAck::connection_id);
+        done.sort_by_key(SendAckWithConnection::connection_id);
         let writer = self.encoder();
         let mut out = BytesMut::new();
         let mut ids = String::new();
@@ -636,7 +637,7 @@ impl PendingSendAckTable {
         }
     }
 
-    fn queue(&self, level: SendAckLevel) -> &WatermarkWaiters<QueuedSendAck> {
+    fn queue(&self, level: SendAckLevel) -> &WatermarkWaiters<SendAckWithConnection> {
         match level {
             SendAckLevel::Confirmed => &self.confirmed,
             SendAckLevel::Flushed => &self.flushed,

@@ -52,13 +52,13 @@ struct ColdReadTable {
     period_started_at: Duration,
     /// Bytes that all groups have read in this period.
     global_bytes: i64,
-    groups: HashMap<Box<str>, GroupColdReads>,
+    groups: HashMap<Box<str>, ConsumerGroupColdReadStats>,
     /// Thresholds of single groups. They are kept until the broker stops, as in upstream.
     group_thresholds: BTreeMap<Box<str>, i64>,
 }
 
 #[derive(Debug, Default)]
-struct GroupColdReads {
+struct ConsumerGroupColdReadStats {
     /// Bytes in this period.
     bytes: i64,
     last_read_at: Duration,
@@ -91,10 +91,13 @@ impl ColdReadLimiter {
         table.global_bytes = table.global_bytes.saturating_add(bytes);
         let group = match table.groups.get_mut(group) {
             Some(group) => group,
-            None => table.groups.entry(group.into()).or_insert(GroupColdReads {
-                first_read_ms: now_ms,
-                ..GroupColdReads::default()
-            }),
+            None => table
+                .groups
+                .entry(group.into())
+                .or_insert(ConsumerGroupColdReadStats {
+                    first_read_ms: now_ms,
+                    ..ConsumerGroupColdReadStats::default()
+                }),
         };
         group.bytes = group.bytes.saturating_add(bytes);
         (group.last_read_at, group.last_read_ms) = (now, now_ms);

@@ -158,13 +158,13 @@ fn backup_path(path: &Path) -> PathBuf {
 /// is written.
 #[derive(Debug)]
 pub struct ConfigFileWriter {
-    shared: Arc<ConfigWriterShared>,
+    shared: Arc<SharedConfigWriterState>,
     thread: Mutex<Option<JoinHandle>>,
     has_thread: bool,
 }
 
 #[derive(Debug, Default)]
-struct ConfigWriterShared {
+struct SharedConfigWriterState {
     state: Mutex<ConfigWriterState>,
     changed: Condvar,
 }
@@ -212,7 +212,7 @@ impl ConfigWriterState {
 impl ConfigFileWriter {
     /// Starts the thread.
     pub fn start() -> io::Result<Self> {
-        let shared = Arc::new(ConfigWriterShared::default());
+        let shared = Arc::new(SharedConfigWriterState::default());
         let thread = runtime::thread::spawn("config-saver", {
             let shared = Arc::clone(&shared);
             move || shared.run()
@@ -262,7 +262,7 @@ impl ConfigFileWriter {
             if self.has_thread {
                 self.shared.changed.wait(&mut state);
             } else {
-                ConfigWriterShared::write_next(&mut state);
+                SharedConfigWriterState::write_next(&mut state);
             }
         }
         state.flush_waiters -= 1;
@@ -290,7 +290,7 @@ impl Drop for ConfigFileWriter {
     }
 }
 
-impl ConfigWriterShared {
+impl SharedConfigWriterState {
     fn run(&self) {
         let mut state = self.state.lock();
         loop {
@@ -428,7 +428,7 @@ mod tests {
         );
         let save = |text: &'static str| {
             writer.save_later(path.clone(), || text.repeat(2 << 20));
-            ConfigWriterShared::write_next(&mut writer.shared.state.lock())
+            SharedConfigWriterState::write_next(&mut writer.shared.state.lock())
         };
         assert!(save("1"));
         tokio::time::advance(Duration::from_millis(900)).await;

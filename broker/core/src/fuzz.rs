@@ -4,7 +4,7 @@
 use crate::pop::handle::ReceiptHandle;
 use crate::pop::queue::QueuePopLeases;
 use crate::pop::record;
-use crate::pop::record::{PopLeaseEntry, PopLeaseRecordWriter};
+use crate::pop::record::{PopLeaseRecordEntry, PopLeaseRecordWriter};
 
 /// A text that is a receipt handle is written in the same form again.
 pub fn receipt_handle(bytes: &[u8]) {
@@ -25,7 +25,7 @@ pub fn leases(bytes: &[u8]) {
     );
     let whole = record::read(bytes, |entry| {
         match &entry {
-            PopLeaseEntry::Change {
+            PopLeaseRecordEntry::Change {
                 group,
                 topic,
                 queue: id,
@@ -34,7 +34,7 @@ pub fn leases(bytes: &[u8]) {
                 queue.apply(change);
                 writer.push(group, topic, *id, change);
             }
-            PopLeaseEntry::GroupCleared(group) => writer.push_group_cleared(group),
+            PopLeaseRecordEntry::GroupCleared(group) => writer.push_group_cleared(group),
         }
         entries.push(entry);
     });

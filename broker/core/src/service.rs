@@ -22,7 +22,7 @@ pub trait Service: Send {
     fn signal(&self) -> &Arc<ServiceSignal>;
 
     /// Does a part of the work. A long step must end soon after [`ServiceSignal::is_stopped`].
-    fn step(&mut self) -> NextStep;
+    fn step(&mut self) -> NextServiceStep;
 
     /// Called once, after the last step.
     fn finish(&mut self) {}
@@ -30,7 +30,7 @@ pub trait Service: Send {
 
 /// When a service wants its next step. Except for [`Self::Retry`], a wake-up brings it forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextStep {
+pub enum NextServiceStep {
     /// At once.
     Again,
     /// At this time of the wall clock, in milliseconds since 1970.
@@ -89,27 +89,27 @@ impl ServiceSignal {
         std::mem::take(&mut *is_woken) || self.is_stopped()
     }
 
-    fn wait_for_step(&self, next: NextStep, clock: &dyn Clock) {
+    fn wait_for_step(&self, next: NextServiceStep, clock: &dyn Clock) {
         match next {
-            NextStep::Again => {}
-            NextStep::At(at_ms) => {
+            NextServiceStep::Again => {}
+            NextServiceStep::At(at_ms) => {
                 while let Ok(rest_ms @ 1..) = u64::try_from(at_ms.saturating_sub(clock.now_ms()))
                     && !self.wait(Some(
                         Duration::from_millis(rest_ms).min(CLOCK_CHECK_INTERVAL),
                     ))
                 {}
             }
-            NextStep::After(time) => drop(self.wait(Some(time))),
-            NextStep::Retry(time) => self.sleep(time),
-            NextStep::Idle => drop(self.wait(None)),
+            NextServiceStep::After(time) => drop(self.wait(Some(time))),
+            NextServiceStep::Retry(time) => self.sleep(time),
+            NextServiceStep::Idle => drop(self.wait(None)),
         }
     }
 }
 
 /// Who calls the steps of services.
 #[derive(Clone)]
-pub enum ServiceExecutor {
-    /// A thread for each service, which waits on this clock for [`NextStep::At`].
+pub enum ServiceExecutionMode {
+    /// A thread for each service, which waits on this clock for [`NextServiceStep::At`].
     Threads(Arc<dyn Clock>),
     /// The caller of [`ServiceRunner::step`].
     Manual,
@@ -118,7 +118,7 @@ pub enum ServiceExecutor {
 /// Starts and stops one service, as often as needed.
 pub struct ServiceRunner {
     name: &'static str,
-    executor: ServiceExecutor,
+    executor: ServiceExecutionMode,
     running: Mutex<Option<RunningService>>,
 }
 
@@ -129,7 +129,7 @@ enum RunningService {
 
 impl ServiceRunner {
     /// `name` is the name of the thread.
-    pub fn new(name: &'static str, executor: ServiceExecutor) -> Self {
+    pub fn new(name: &'static str, executor: ServiceExecutionMode) -> Self {
         Self {
             name,
             executor,
@@ -149,7 +149,7 @@ impl ServiceRunner {
         }
         let signal = Arc::clone(service.signal());
         signal.is_stopped.store(false, Ordering::SeqCst);
-        let ServiceExecutor::Threads(clock) = self.executor.clone() else {
+        let ServiceExecutionMode::Threads(clock) = self.executor.clone() else {
             *running = Some(RunningService::Manual(Box::new(service)));
             return Ok(());
         };
@@ -188,9 +188,9 @@ impl ServiceRunner {
         }
     }
 
-    /// Runs one step with [`ServiceExecutor::Manual`]. Returns `None` if no such service is
+    /// Runs one step with [`ServiceExecutionMode::Manual`]. Returns `None` if no such service is
     /// running.
-    pub fn step(&self) -> Option<NextStep> {
+    pub fn step(&self) -> Option<NextServiceStep> {
         match &mut *self.running.lock() {
             Some(RunningService::Manual(service)) => Some(service.step()),
             _ => None,
@@ -207,12 +207,12 @@ mod tests {
     use super::*;
 
     const NEVER: Duration = Duration::from_hours(1);
-    const PANIC: NextStep = NextStep::At(-1);
+    const PANIC: NextServiceStep = NextServiceStep::At(-1);
     const TIMEOUT: Duration = Duration::from_secs(120);
 
     struct RecordingService {
         signal: Arc<ServiceSignal>,
-        next: NextStep,
+        next: NextServiceStep,
         calls: mpsc::Sender<&'static str>,
     }
 
@@ -221,7 +221,7 @@ mod tests {
             &self.signal
         }
 
-        fn step(&mut self) -> NextStep {
+        fn step(&mut self) -> NextServiceStep {
             self.calls.send("step").unwrap();
             assert_ne!(self.next, PANIC);
             self.next
@@ -235,7 +235,7 @@ mod tests {
     fn start(
         runner: &ServiceRunner,
         signal: &Arc<ServiceSignal>,
-        next: NextStep,
+        next: NextServiceStep,
     ) -> mpsc::Receiver<&'static str> {
         let (signal, (calls, received)) = (Arc::clone(signal), mpsc::channel());
         runner
@@ -249,16 +249,16 @@ mod tests {
     }
 
     fn threaded() -> ServiceRunner {
-        ServiceRunner::new("test", ServiceExecutor::Threads(Arc::new(SystemClock)))
+        ServiceRunner::new("test", ServiceExecutionMode::Threads(Arc::new(SystemClock)))
     }
 
     #[test]
     fn a_wake_up_ends_a_wait_also_after_a_restart() {
         let (runner, signal) = (threaded(), Arc::default());
         for next in [
-            NextStep::Idle,
-            NextStep::After(NEVER),
-            NextStep::At(i64::MAX),
+            NextServiceStep::Idle,
+            NextServiceStep::After(NEVER),
+            NextServiceStep::At(i64::MAX),
         ] {
             let calls = start(&runner, &signal, next);
             assert_eq!(calls.recv_timeout(TIMEOUT), Ok("step"));
@@ -273,7 +273,7 @@ mod tests {
     fn only_the_stop_ends_the_pause_before_a_retry() {
         let (runner, signal) = (threaded(), Arc::<ServiceSignal>::default());
         signal.wake();
-        let calls = start(&runner, &signal, NextStep::Retry(NEVER));
+        let calls = start(&runner, &signal, NextServiceStep::Retry(NEVER));
         assert_eq!(calls.recv_timeout(TIMEOUT), Ok("step"));
         assert!(calls.recv_timeout(Duration::from_millis(50)).is_err());
         runner.stop();
@@ -292,12 +292,12 @@ mod tests {
     #[test]
     fn a_second_start_keeps_the_running_service() {
         let (runner, signal) = (
-            ServiceRunner::new("test", ServiceExecutor::Manual),
+            ServiceRunner::new("test", ServiceExecutionMode::Manual),
             Arc::default(),
         );
-        let first = start(&runner, &signal, NextStep::Again);
-        let second = start(&runner, &signal, NextStep::Idle);
-        assert_eq!(runner.step(), Some(NextStep::Again));
+        let first = start(&runner, &signal, NextServiceStep::Again);
+        let second = start(&runner, &signal, NextServiceStep::Idle);
+        assert_eq!(runner.step(), Some(NextServiceStep::Again));
         runner.stop();
         assert_eq!(runner.step(), None);
         assert_eq!(Vec::from_iter(first), ["step", "finish"]);

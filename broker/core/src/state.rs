@@ -176,7 +176,7 @@ pub struct BrokerState {
     /// Routes for clients that ask this broker for them.
     pub routes: TopicRouteCache,
     /// Threads and memory for requests that are not served on their connection's task.
-    pub pools: RequestPools,
+    pub pools: DeferredRequestPools,
     /// Threads that block until the log is written.
     write_waiters: CommitLogWriteWaiters,
 }
@@ -218,7 +218,7 @@ pub struct ClientManagers {
 }
 
 /// Threads and memory for requests that are not served on their connection's task.
-pub struct RequestPools {
+pub struct DeferredRequestPools {
     /// Reads from disk for pulls.
     pub cold_reads: BlockingPool,
     /// Administrative requests that read or write files, or wait for the log.
@@ -230,7 +230,7 @@ pub struct RequestPools {
     pub shared_records: SharedBufferInterner<(usize, i64)>,
 }
 
-impl RequestPools {
+impl DeferredRequestPools {
     /// Uses the runtime of the caller.
     pub fn new() -> Self {
         Self {
@@ -242,7 +242,7 @@ impl RequestPools {
     }
 }
 
-impl Default for RequestPools {
+impl Default for DeferredRequestPools {
     fn default() -> Self {
         Self::new()
     }
@@ -362,7 +362,7 @@ impl BrokerState {
             metadata_sync,
             acting_master: ActingMasterState::default(),
             master_client,
-            pools: RequestPools::new(),
+            pools: DeferredRequestPools::new(),
             write_waiters: CommitLogWriteWaiters::default(),
         }
     }

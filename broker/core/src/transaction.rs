@@ -41,7 +41,7 @@ pub enum HalfMessageState {
 
 /// The states by offset in the half queue. Messages outside of the table are open.
 #[derive(Debug, Default)]
-struct HalfStateBitmap {
+struct HalfMessageStateBitmap {
     /// Offset of the first state, a multiple of [`STATES_PER_WORD`].
     first_offset: i64,
     /// The highest end of the half queue that is known. The table never grows beyond it.
@@ -54,7 +54,7 @@ struct HalfStateBitmap {
     finished_far_behind: BTreeMap<i64, i64>,
 }
 
-impl HalfStateBitmap {
+impl HalfMessageStateBitmap {
     fn new(complete_from_offset: i64, half_queue_end: i64) -> Self {
         let offset = (complete_from_offset - REMEMBERED).max(0);
         Self {
@@ -135,18 +135,18 @@ impl HalfStateBitmap {
 /// The table while it is being read from the queues.
 #[derive(Debug)]
 pub struct HalfMessageTableLoader {
-    start_offsets: TransactionOffsets,
-    half_states: HalfStateBitmap,
+    start_offsets: HalfAndOpConsumerOffsets,
+    half_states: HalfMessageStateBitmap,
 }
 
 impl HalfMessageTableLoader {
     /// `begin` contains the committed offsets. All half messages below them are finished or given
     /// up. `end` is the end of the half queue. All op messages that lie behind the half message at
     /// `begin` in the log must be added.
-    pub fn new(begin: TransactionOffsets, end: i64) -> Self {
+    pub fn new(begin: HalfAndOpConsumerOffsets, end: i64) -> Self {
         Self {
             start_offsets: begin,
-            half_states: HalfStateBitmap::new(begin.half, end),
+            half_states: HalfMessageStateBitmap::new(begin.half, end),
         }
     }
 
@@ -176,7 +176,7 @@ impl HalfMessageTableLoader {
 
 /// The offsets that identify a half message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HalfQueueOffsets {
+pub struct HalfMessageOffsetAndOrigin {
     /// Offset of this message in the half queue.
     pub queue_offset: i64,
     /// If this is a copy, the offset of the original message, otherwise its own.
@@ -202,7 +202,7 @@ pub enum FinishHalfMessageOutcome {
 /// The states before the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FinishHalfMessageUndo {
-    half: HalfQueueOffsets,
+    half: HalfMessageOffsetAndOrigin,
     previous_state: HalfMessageState,
     previous_origin_state: HalfMessageState,
 }
@@ -210,7 +210,7 @@ pub struct FinishHalfMessageUndo {
 /// The ends of half queue, op queue and log. Read the op queue's end first, so that its messages
 /// refer only to half messages below `half_queue`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TransactionQueueEnds {
+pub struct TransactionQueueMaxOffsets {
     pub op_queue: i64,
     pub half_queue: i64,
     pub commit_log: u64,
@@ -218,7 +218,7 @@ pub struct TransactionQueueEnds {
 
 /// The offsets that the group CID_RMQ_SYS_TRANS commits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TransactionOffsets {
+pub struct HalfAndOpConsumerOffsets {
     pub half: i64,
     pub op: i64,
 }
@@ -231,7 +231,7 @@ struct HalfMessageTableInner {
     generation: u64,
     /// The first half message that may be open.
     first_open_offset: i64,
-    half_states: HalfStateBitmap,
+    half_states: HalfMessageStateBitmap,
     /// The value of `first_open_offset` at the last call of [`HalfMessageTable::advance`].
     previous_first_open: i64,
     /// The next offset to commit, and a position in the log. The offset may be committed once the
@@ -241,19 +241,19 @@ struct HalfMessageTableInner {
     /// Pairs of offsets `(half, op)`: all op messages below `op` refer to half messages below
     /// `half`.
     half_op_checkpoints: VecDeque<(i64, i64)>,
-    committed: TransactionOffsets,
+    committed: HalfAndOpConsumerOffsets,
     /// Retention waits for the open messages before this position of the log.
     expiring_log_end: Option<u64>,
 }
 
 impl HalfMessageTableInner {
-    fn is_finished(&self, half: HalfQueueOffsets) -> bool {
+    fn is_finished(&self, half: HalfMessageOffsetAndOrigin) -> bool {
         [half.queue_offset, half.origin_offset]
             .iter()
             .any(|offset| self.half_states.get(*offset) == HalfMessageState::Finished)
     }
 
-    fn finish(&mut self, half: HalfQueueOffsets, end: i64) -> FinishHalfMessageOutcome {
+    fn finish(&mut self, half: HalfMessageOffsetAndOrigin, end: i64) -> FinishHalfMessageOutcome {
         if !self.is_loaded {
             return FinishHalfMessageOutcome::NotKnown;
         }
@@ -403,7 +403,7 @@ impl HalfMessageTable {
     /// Finishes a transaction, because its producer has committed it or rolled it back. If several
     /// threads do this at the same time, only one gets [`FinishHalfMessageOutcome::Now`]. `end` is
     /// the end of the half queue.
-    pub fn finish(&self, half: HalfQueueOffsets, end: i64) -> FinishHalfMessageOutcome {
+    pub fn finish(&self, half: HalfMessageOffsetAndOrigin, end: i64) -> FinishHalfMessageOutcome {
         let mut table = self.table.lock();
         if half.queue_offset < table.half_states.complete_from_offset && !table.is_finished(half) {
             return FinishHalfMessageOutcome::Forgotten;
@@ -412,7 +412,11 @@ impl HalfMessageTable {
     }
 
     /// Like [`Self::finish`], for a message about which the op queue has no decision.
-    pub fn finish_undecided(&self, half: HalfQueueOffsets, end: i64) -> FinishHalfMessageOutcome {
+    pub fn finish_undecided(
+        &self,
+        half: HalfMessageOffsetAndOrigin,
+        end: i64,
+    ) -> FinishHalfMessageOutcome {
         self.table.lock().finish(half, end)
     }
 
@@ -425,13 +429,13 @@ impl HalfMessageTable {
 
     /// Whether the transaction is committed or rolled back. This is also true for a copy if the
     /// producer has answered for an earlier copy.
-    pub fn is_finished(&self, half: HalfQueueOffsets) -> bool {
+    pub fn is_finished(&self, half: HalfMessageOffsetAndOrigin) -> bool {
         self.table.lock().is_finished(half)
     }
 
     /// Marks an open half message as moved. Returns false if it is not open any more.
     /// `end` is the end of the half queue.
-    pub fn mark_moved(&self, half: HalfQueueOffsets, end: i64) -> bool {
+    pub fn mark_moved(&self, half: HalfMessageOffsetAndOrigin, end: i64) -> bool {
         let mut table = self.table.lock();
         table.half_states.half_queue_end = table.half_states.half_queue_end.max(end);
         let is_open =
@@ -451,7 +455,7 @@ impl HalfMessageTable {
     }
 
     /// Undoes [`Self::mark_moved`], unless the producer has decided in between.
-    pub fn reopen(&self, half: HalfQueueOffsets) {
+    pub fn reopen(&self, half: HalfMessageOffsetAndOrigin) {
         let mut table = self.table.lock();
         if table.half_states.get(half.queue_offset) == HalfMessageState::Moved {
             table.restore_state(half.queue_offset, HalfMessageState::Open);
@@ -497,7 +501,11 @@ impl HalfMessageTable {
     /// safe up to the matching op messages. So a broker that continues from these offsets after a
     /// power cut, and a slave that copied them, find the op message of each half message below
     /// them.
-    pub fn advance(&self, ends: TransactionQueueEnds, safe: u64) -> Option<TransactionOffsets> {
+    pub fn advance(
+        &self,
+        ends: TransactionQueueMaxOffsets,
+        safe: u64,
+    ) -> Option<HalfAndOpConsumerOffsets> {
         let mut table = self.table.lock();
         if !table.is_loaded {
             return None;
@@ -524,7 +532,7 @@ impl HalfMessageTable {
         {
             op = passed;
         }
-        let next = TransactionOffsets { half, op };
+        let next = HalfAndOpConsumerOffsets { half, op };
         let changed = table.committed != next;
         table.committed = next;
         changed.then_some(next)
@@ -537,15 +545,15 @@ mod tests {
 
     const END: i64 = 2 * REMEMBERED;
 
-    fn half(queue_offset: i64) -> HalfQueueOffsets {
-        HalfQueueOffsets {
+    fn half(queue_offset: i64) -> HalfMessageOffsetAndOrigin {
+        HalfMessageOffsetAndOrigin {
             queue_offset,
             origin_offset: queue_offset,
         }
     }
 
-    fn copy(queue_offset: i64, origin_offset: i64) -> HalfQueueOffsets {
-        HalfQueueOffsets {
+    fn copy(queue_offset: i64, origin_offset: i64) -> HalfMessageOffsetAndOrigin {
+        HalfMessageOffsetAndOrigin {
             queue_offset,
             origin_offset,
         }
@@ -555,7 +563,7 @@ mod tests {
         let table = HalfMessageTable::default();
         let generation = table.invalidate();
         assert!(table.replace(
-            HalfMessageTableLoader::new(TransactionOffsets { half, op: 0 }, END),
+            HalfMessageTableLoader::new(HalfAndOpConsumerOffsets { half, op: 0 }, END),
             generation
         ));
         table
@@ -570,7 +578,7 @@ mod tests {
 
     #[test]
     fn fates_are_found_again_across_words() {
-        let mut half_states = HalfStateBitmap::new(REMEMBERED + 70, 264);
+        let mut half_states = HalfMessageStateBitmap::new(REMEMBERED + 70, 264);
         let all = [
             HalfMessageState::Finished,
             HalfMessageState::Open,
@@ -620,7 +628,8 @@ mod tests {
         // The master died with 10 as its committed offset. The slave has sent everything below 13.
         table.record_escaped(10..13);
         let generation = table.invalidate();
-        let mut reading = HalfMessageTableLoader::new(TransactionOffsets { half: 13, op: 0 }, END);
+        let mut reading =
+            HalfMessageTableLoader::new(HalfAndOpConsumerOffsets { half: 13, op: 0 }, END);
         reading.op(11, HalfMessageState::Moved);
         assert_eq!(
             reading.finish_escaped(table.escaped_offsets()[0].clone()),
@@ -643,7 +652,7 @@ mod tests {
     fn a_commit_counts_although_the_op_of_a_check_follows_it() {
         let table = HalfMessageTable::default();
         let generation = table.invalidate();
-        let mut reading = HalfMessageTableLoader::new(TransactionOffsets::default(), END);
+        let mut reading = HalfMessageTableLoader::new(HalfAndOpConsumerOffsets::default(), END);
         reading.op(0, HalfMessageState::Finished);
         reading.op(0, HalfMessageState::Moved);
         assert!(table.replace(reading, generation));
@@ -712,7 +721,8 @@ mod tests {
         );
         let late = table.invalidate();
         let generation = table.invalidate();
-        let mut reading = HalfMessageTableLoader::new(TransactionOffsets { half: 2, op: 1 }, END);
+        let mut reading =
+            HalfMessageTableLoader::new(HalfAndOpConsumerOffsets { half: 2, op: 1 }, END);
         for (offset, half_state) in [
             (1, HalfMessageState::Finished),
             (2, HalfMessageState::Moved),
@@ -722,7 +732,7 @@ mod tests {
             reading.op(offset, half_state);
         }
         assert!(!table.replace(
-            HalfMessageTableLoader::new(TransactionOffsets::default(), END),
+            HalfMessageTableLoader::new(HalfAndOpConsumerOffsets::default(), END),
             late
         ));
         assert!(table.replace(reading, generation));
@@ -756,7 +766,7 @@ mod tests {
     #[test]
     fn offsets_are_committed_when_what_finished_the_messages_is_safe() {
         let table = known(0);
-        let ends = |op_queue, half_queue, commit_log| TransactionQueueEnds {
+        let ends = |op_queue, half_queue, commit_log| TransactionQueueMaxOffsets {
             op_queue,
             half_queue,
             commit_log,
@@ -769,7 +779,7 @@ mod tests {
         assert_eq!(table.advance(ends(1, 2, 300), 300), None);
         assert_eq!(
             table.advance(ends(1, 2, 300), 300),
-            Some(TransactionOffsets { half: 1, op: 0 }),
+            Some(HalfAndOpConsumerOffsets { half: 1, op: 0 }),
             "the op queue may name the second one, which is open"
         );
         now(table.finish(half(1), END));
@@ -778,7 +788,7 @@ mod tests {
         }
         assert_eq!(
             table.advance(ends(2, 2, 400), 400),
-            Some(TransactionOffsets { half: 2, op: 2 })
+            Some(HalfAndOpConsumerOffsets { half: 2, op: 2 })
         );
     }
 
@@ -808,7 +818,7 @@ mod tests {
 
     #[test]
     fn the_table_never_grows_beyond_the_half_queue() {
-        let mut half_states = HalfStateBitmap::new(0, 64);
+        let mut half_states = HalfMessageStateBitmap::new(0, 64);
         half_states.set(63, HalfMessageState::Finished);
         half_states.set(64, HalfMessageState::Finished);
         assert_eq!(

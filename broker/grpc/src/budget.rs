@@ -32,21 +32,21 @@ const SLICE_BYTES: usize = 128 << 10;
 const OVERDRAFT_PAUSE: Duration = Duration::from_millis(20);
 
 /// What the calls of one connection share.
-pub(crate) struct GrpcConnectionBudget {
+pub(crate) struct GrpcConnectionMemoryBudget {
     memory: MemoryBudget,
     /// Limit for one message of a request.
     pub(crate) max_request_bytes: usize,
     waiting_calls: Semaphore,
     /// The responses that hold memory, and some that have ended.
-    responses: Mutex<Vec<(Weak<ResponseWriteProgress>, SlowPeerDetector)>>,
+    responses: Mutex<Vec<(Weak<ResponseSentBytesCounter>, SlowPeerDetector)>>,
     has_responses: AtomicBool,
     pub(crate) is_authenticated: AtomicBool,
 }
 
 /// Bytes of a response that were passed on since the last review.
-type ResponseWriteProgress = AtomicUsize;
+type ResponseSentBytesCounter = AtomicUsize;
 
-impl GrpcConnectionBudget {
+impl GrpcConnectionMemoryBudget {
     pub(crate) fn new(memory: MemoryBudget, max_request_bytes: usize) -> Self {
         Self {
             memory,
@@ -74,7 +74,7 @@ impl GrpcConnectionBudget {
     }
 
     /// Counts a response if it may be long.
-    pub(crate) fn count<B>(&self, may_be_long: bool, body: B) -> BudgetedBody<B> {
+    pub(crate) fn count<B>(&self, may_be_long: bool, body: B) -> MemoryAccountedResponseBody<B> {
         let account = may_be_long.then(|| {
             let sent_bytes = Arc::default();
             let mut responses = self.responses.lock();
@@ -90,7 +90,7 @@ impl GrpcConnectionBudget {
                 pause: None,
             }
         });
-        BudgetedBody { body, account }
+        MemoryAccountedResponseBody { body, account }
     }
 
     /// Ready when the connection must be closed, because it does not take a response while others
@@ -125,32 +125,32 @@ impl GrpcConnectionBudget {
 }
 
 /// A response whose encoded messages are counted until they are written.
-pub(crate) struct BudgetedBody<B> {
+pub(crate) struct MemoryAccountedResponseBody<B> {
     body: B,
     account: Option<ResponseMemoryAccount>,
 }
 
 struct ResponseMemoryAccount {
     pool: MemoryPool,
-    sent_bytes: Arc<ResponseWriteProgress>,
+    sent_bytes: Arc<ResponseSentBytesCounter>,
     /// What is left of the current chunk.
     chunk_remainder: Bytes,
     pause: Option<Pin<Box<Sleep>>>,
 }
 
 /// A chunk that keeps its response under review, also after the body has ended.
-struct StallCheckedChunk {
+struct StallMonitoredResponseChunk {
     bytes: Bytes,
-    _sent_bytes: Arc<ResponseWriteProgress>,
+    _sent_bytes: Arc<ResponseSentBytesCounter>,
 }
 
-impl AsRef<[u8]> for StallCheckedChunk {
+impl AsRef<[u8]> for StallMonitoredResponseChunk {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for BudgetedBody<B> {
+impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for MemoryAccountedResponseBody<B> {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -181,10 +181,13 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for BudgetedBody<B>
             };
             account.chunk_remainder = match frame.into_data() {
                 Ok(bytes) if bytes.len() <= SMALL_BYTES => bytes,
-                Ok(bytes) => account.pool.charge(bytes.len()).attach(StallCheckedChunk {
-                    bytes,
-                    _sent_bytes: Arc::clone(&account.sent_bytes),
-                }),
+                Ok(bytes) => account
+                    .pool
+                    .charge(bytes.len())
+                    .attach(StallMonitoredResponseChunk {
+                        bytes,
+                        _sent_bytes: Arc::clone(&account.sent_bytes),
+                    }),
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             };
         }
@@ -216,15 +219,17 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     /// With 3 MiB for requests and for responses, and 1 MiB for calls that wait.
-    fn connection() -> GrpcConnectionBudget {
-        GrpcConnectionBudget::new(MemoryBudget::new(8 * MIB), 0)
+    fn connection() -> GrpcConnectionMemoryBudget {
+        GrpcConnectionMemoryBudget::new(MemoryBudget::new(8 * MIB), 0)
     }
 
-    fn response(connection: &GrpcConnectionBudget) -> BudgetedBody<Full<Bytes>> {
+    fn response(
+        connection: &GrpcConnectionMemoryBudget,
+    ) -> MemoryAccountedResponseBody<Full<Bytes>> {
         connection.count(true, Full::new(vec![0; 4 * MIB].into()))
     }
 
-    async fn is_closed_within(connection: &GrpcConnectionBudget, time: Duration) -> bool {
+    async fn is_closed_within(connection: &GrpcConnectionMemoryBudget, time: Duration) -> bool {
         let mut review = None;
         let stalled = poll_fn(|cx| connection.poll_stalled(cx, &mut review));
         tokio::time::timeout(time, stalled).await.is_ok()

@@ -20,7 +20,7 @@ use runtime::sync::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-use crate::budget::{CALL_WINDOW, CONNECTION_WINDOW, GrpcConnectionBudget};
+use crate::budget::{CALL_WINDOW, CONNECTION_WINDOW, GrpcConnectionMemoryBudget};
 use crate::service::{GrpcCallContext, MessagingService};
 use crate::wakeup::poll_until_idle;
 use crate::wire::{self, GrpcError, GrpcRequestStream, GrpcResponseBody};
@@ -81,7 +81,7 @@ pub async fn serve<S, A, F, IO>(
                 let _ = stream.set_nodelay(true);
                 let (service, end) = (Arc::clone(&service), end.clone());
                 let accepted = accept(stream, peer);
-                let budget = Arc::new(GrpcConnectionBudget::new(
+                let budget = Arc::new(GrpcConnectionMemoryBudget::new(
                     limits.memory.clone(),
                     limits.request_bytes,
                 ));
@@ -140,7 +140,7 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
     stream: IO,
     peer: SocketAddr,
     requests: u32,
-    budget: Arc<GrpcConnectionBudget>,
+    budget: Arc<GrpcConnectionMemoryBudget>,
     service: Arc<S>,
     end: ShutdownSignal,
 ) {
@@ -201,7 +201,7 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
 async fn handle_call<S: MessagingService>(
     service: Arc<S>,
     peer: Arc<SocketAddr>,
-    budget: &Arc<GrpcConnectionBudget>,
+    budget: &Arc<GrpcConnectionMemoryBudget>,
     request: hyper::Request<Incoming>,
 ) -> Result<wire::GrpcHttpResponse, GrpcError> {
     let (head, body) = request.into_parts();

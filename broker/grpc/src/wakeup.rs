@@ -15,12 +15,12 @@ const POLLING: u8 = 1;
 const WOKEN: u8 = 2;
 
 #[derive(Default)]
-struct TaskWakeup {
+struct InlineRepollWaker {
     state: AtomicU8,
     task: AtomicWaker,
 }
 
-impl Wake for TaskWakeup {
+impl Wake for InlineRepollWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -34,7 +34,7 @@ impl Wake for TaskWakeup {
 
 /// Like [`std::future::poll_fn`], but a wake-up during `poll` calls it again.
 pub(crate) async fn poll_until_idle<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
-    let wakeup = Arc::new(TaskWakeup::default());
+    let wakeup = Arc::new(InlineRepollWaker::default());
     let waker = Waker::from(Arc::clone(&wakeup));
     std::future::poll_fn(|cx| {
         wakeup.task.register(cx.waker());

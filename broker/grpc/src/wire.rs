@@ -16,7 +16,7 @@ use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use memory::{MemoryReservation, SMALL_BYTES, STALL_TIMEOUT, SlowPeerDetector};
 use prost::Message;
 
-use crate::budget::{GrpcConnectionBudget, REVIEW_INTERVAL};
+use crate::budget::{GrpcConnectionMemoryBudget, REVIEW_INTERVAL};
 use crate::message::{HeartbeatResponse, Status, TelemetryCommand};
 
 /// Commands for a client.
@@ -79,7 +79,7 @@ pub struct GrpcRequestStream {
     body: Incoming,
     /// What has arrived and was not taken.
     buffer: BytesMut,
-    budget: Arc<GrpcConnectionBudget>,
+    budget: Arc<GrpcConnectionMemoryBudget>,
     /// For the last message, if it did not arrive in one piece.
     memory: Option<MemoryReservation>,
     /// Limit for one message.
@@ -87,7 +87,11 @@ pub struct GrpcRequestStream {
 }
 
 impl GrpcRequestStream {
-    pub(crate) fn new(body: Incoming, budget: Arc<GrpcConnectionBudget>, max_bytes: usize) -> Self {
+    pub(crate) fn new(
+        body: Incoming,
+        budget: Arc<GrpcConnectionMemoryBudget>,
+        max_bytes: usize,
+    ) -> Self {
         Self {
             body,
             max_bytes,

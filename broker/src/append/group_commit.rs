@@ -16,7 +16,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use broker_core::BrokerState;
-use broker_core::ack::{PendingSendAck, SendAck, SendAckLevel, SendAckNotifier};
+use broker_core::ack::{DurabilityWaiter, PendingSendAck, SendAck, SendAckLevel};
 use bytes::BytesMut;
 use protocol::response_code;
 use remoting::Connection;
@@ -203,7 +203,7 @@ impl DurabilityTarget {
         } = self;
         let reached = || broker.reached(level);
         if reached() < end_phy_offset || broker.acks.epoch() != ack_epoch {
-            let notifier = Arc::new(SendAckNotifier::default());
+            let notifier = Arc::new(DurabilityWaiter::default());
             let answer = SendAck::with_notifier(
                 Arc::clone(&notifier),
                 (end_phy_offset, ack_epoch),
@@ -230,13 +230,13 @@ impl DurabilityTarget {
 /// Writes what a task has appended, after the other tasks of this thread have added their records:
 /// the first of them that goes on writes for all. The log is also written if the task is cancelled.
 pub(crate) fn write(broker: &BrokerState) -> impl Future<Output = ()> {
-    struct WriteLogOnDrop<'a>(&'a BrokerState);
-    impl Drop for WriteLogOnDrop<'_> {
+    struct WriteCommitLogOnDrop<'a>(&'a BrokerState);
+    impl Drop for WriteCommitLogOnDrop<'_> {
         fn drop(&mut self) {
             self.0.store.drive();
         }
     }
-    let drive = WriteLogOnDrop(broker);
+    let drive = WriteCommitLogOnDrop(broker);
     async move {
         let _drive = drive;
         tokio::task::yield_now().await;

@@ -6,7 +6,7 @@
 //! `EndTransactionProcessor`.
 
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
-use broker_core::transaction::{HalfMessageState, HalfQueueOffsets};
+use broker_core::transaction::{HalfMessageOffsetAndOrigin, HalfMessageState};
 use protocol::message::{
     MessageRecordView, find_property, property, push_property, remove_property, set_property,
     sys_flag,
@@ -70,7 +70,7 @@ pub(crate) struct HalfMessage<'a> {
     pub(crate) real_topic: &'a str,
     pub(crate) queue_id: i32,
     pub(crate) producer_group: &'a str,
-    pub(crate) offset: HalfQueueOffsets,
+    pub(crate) offset: HalfMessageOffsetAndOrigin,
     /// How many times the producer was asked; `None` if never.
     check_times: Option<i32>,
 }
@@ -96,7 +96,7 @@ impl<'a> HalfMessage<'a> {
             real_topic: text(property::REAL_TOPIC)?,
             queue_id: i32::try_from(number(property::REAL_QID).unwrap_or(0)).unwrap_or(0),
             producer_group: text(property::PGROUP).unwrap_or_default(),
-            offset: HalfQueueOffsets {
+            offset: HalfMessageOffsetAndOrigin {
                 queue_offset: record.queue_offset,
                 origin_offset: origin.unwrap_or(record.queue_offset),
             },

@@ -19,7 +19,7 @@ use super::properties::{scan, tags_code};
 
 /// A message that the broker stores itself, with all its properties.
 #[derive(Clone, Copy)]
-pub(crate) struct InnerMessage<'a> {
+pub(crate) struct BrokerProducedMessage<'a> {
     /// Target topic. With a delay level above 0, the message goes to the schedule topic first, and
     /// with a delivery time to the timer topic.
     pub topic: &'a Topic,
@@ -50,8 +50,8 @@ pub(crate) fn copy_of<'a>(
     record: &MessageRecordView<'a>,
     topic: &'a Topic,
     properties: &'a str,
-) -> InnerMessage<'a> {
-    InnerMessage {
+) -> BrokerProducedMessage<'a> {
+    BrokerProducedMessage {
         topic,
         queue_id: 0,
         flag: record.flag,
@@ -71,8 +71,8 @@ pub(crate) fn of_broker<'a>(
     broker: &BrokerState,
     topic: &'a Topic,
     body: &'a [u8],
-) -> InnerMessage<'a> {
-    InnerMessage {
+) -> BrokerProducedMessage<'a> {
+    BrokerProducedMessage {
         topic,
         queue_id: 0,
         flag: 0,
@@ -91,7 +91,7 @@ pub(crate) fn of_broker<'a>(
 /// block.
 pub(crate) fn put_message(
     broker: &BrokerState,
-    message: &InnerMessage<'_>,
+    message: &BrokerProducedMessage<'_>,
 ) -> Result<AppendResult, PutError> {
     if !broker.node.is_master() {
         return Err(PutError::Busy("this broker is not the master of its group"));
@@ -108,7 +108,7 @@ pub(crate) fn put_message(
 /// Appends either all messages or none. The caller must then write the log.
 pub(crate) fn append_inner(
     broker: &BrokerState,
-    messages: &[InnerMessage<'_>],
+    messages: &[BrokerProducedMessage<'_>],
 ) -> Result<AppendResult, PutError> {
     let mut placed: SmallVec<[TargetQueueAndProperties<'_>; 4]> = SmallVec::new();
     for message in messages {
@@ -147,7 +147,7 @@ struct TargetQueueAndProperties<'a> {
 
 fn place<'a>(
     broker: &BrokerState,
-    message: &InnerMessage<'a>,
+    message: &BrokerProducedMessage<'a>,
 ) -> Result<TargetQueueAndProperties<'a>, PutError> {
     let seen = scan(message.properties.as_bytes());
     let mut properties = Cow::Borrowed(message.properties.as_bytes());

@@ -21,11 +21,11 @@ const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Links by broker name, each with the time of its last comparison with the route.
 #[derive(Default)]
-pub(crate) struct MasterLinksByBrokerName(
+pub(crate) struct MasterConnectionsByBrokerName(
     Mutex<HashMap<String, (Arc<MasterForwardingConnection>, Instant)>>,
 );
 
-impl MasterLinksByBrokerName {
+impl MasterConnectionsByBrokerName {
     /// An open link to the master of a group that has this topic.
     ///
     /// # Errors

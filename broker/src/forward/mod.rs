@@ -25,7 +25,7 @@ use remoting::{Connection, RemotingClient};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::group_links::MasterLinksByBrokerName;
+pub(crate) use self::group_links::MasterConnectionsByBrokerName;
 use crate::authorization::Principal;
 use crate::request_error::RequestError;
 

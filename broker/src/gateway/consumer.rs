@@ -24,7 +24,7 @@ use crate::append::group_commit;
 use crate::authorization::Authorized;
 use crate::blocking::run_blocking;
 use crate::forward::{ForwardPolicy, MasterForwardingConnection};
-use crate::pop::consume_request::PopRequestScope;
+use crate::pop::consume_request::ConsumePermissionCheck;
 use crate::pop::leases::{self, AckOutcome, InvisibleTime, PoppedMessageId};
 use crate::pop::pop_request::{self, PopOptions};
 use crate::pop::send_back::{SendBackRequest, send_back};
@@ -203,7 +203,7 @@ impl GrpcGateway {
     async fn receive_from_master(
         &self,
         (group, link): (&str, &Arc<MasterForwardingConnection>),
-        subject: &Authorized<PopRequestScope<'_>>,
+        subject: &Authorized<ConsumePermissionCheck<'_>>,
         options: PopOptions<'_>,
         poll: Duration,
     ) -> Result<ReceiveMessageStream, Status> {
@@ -294,7 +294,7 @@ impl GrpcGateway {
 
     async fn acknowledge_here(
         &self,
-        subject: &Authorized<PopRequestScope<'_>>,
+        subject: &Authorized<ConsumePermissionCheck<'_>>,
         handles: &[ReceiptHandle],
     ) -> Result<Vec<Status>, Status> {
         let broker = &self.broker;
@@ -331,7 +331,7 @@ impl GrpcGateway {
     async fn acknowledge_at_master(
         &self,
         link: &Arc<MasterForwardingConnection>,
-        subject: &Authorized<PopRequestScope<'_>>,
+        subject: &Authorized<ConsumePermissionCheck<'_>>,
         handles: &[ReceiptHandle],
     ) -> Vec<Status> {
         let acknowledge = async |handle: &ReceiptHandle| {
@@ -484,8 +484,8 @@ impl GrpcGateway {
         code: i32,
         group: Option<Resource>,
         topic: Option<Resource>,
-    ) -> Result<Authorized<PopRequestScope<'static>>, Status> {
-        let request = PopRequestScope::new(code, group_of(group)?, self.user_topic(topic)?);
+    ) -> Result<Authorized<ConsumePermissionCheck<'static>>, Status> {
+        let request = ConsumePermissionCheck::new(code, group_of(group)?, self.user_topic(topic)?);
         Ok(caller.principal.authorize(request)?)
     }
 
@@ -508,7 +508,7 @@ impl GrpcGateway {
 }
 
 /// The topic in which the message is stored.
-fn stored_topic(subject: &PopRequestScope<'_>, handle: &ReceiptHandle) -> String {
+fn stored_topic(subject: &ConsumePermissionCheck<'_>, handle: &ReceiptHandle) -> String {
     let source = handle.queue.topic_kind;
     source.topic(&subject.group, &subject.topic).into_owned()
 }

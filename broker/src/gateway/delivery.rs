@@ -43,7 +43,7 @@ pub(super) struct ReceiveMessageStream {
     /// The messages were popped from lite topics, so they have their offsets there.
     is_lite: bool,
     now_ms: i64,
-    translator: GrpcMessageConverter,
+    converter: GrpcMessageConverter,
     response: ReceiveMessageResponse,
 }
 
@@ -186,7 +186,7 @@ impl ReceiveMessageStream {
             has_sent_status: false,
             is_lite: false,
             now_ms: broker.node.clock.now_ms(),
-            translator: GrpcMessageConverter::default(),
+            converter: GrpcMessageConverter::default(),
             response: ReceiveMessageResponse {
                 message: Some(message),
                 ..ReceiveMessageResponse::default()
@@ -221,7 +221,7 @@ impl Iterator for ReceiveMessageStream {
             part.record_range.start += record.size;
             self.remaining_messages = self.remaining_messages.saturating_sub(1);
             let message = self.response.message.get_or_insert_default();
-            let system = self.translator.fill(message, &record, &self.records);
+            let system = self.converter.fill(message, &record, &self.records);
             let handle = system.receipt_handle.get_or_insert_default();
             handle.clone_from(&part.handle_prefix);
             let in_lite_topic = self.is_lite.then(|| lite::position(record.properties));

@@ -9,7 +9,7 @@ use grpc::code;
 use grpc::message::{Message, SendResultEntry, Status, message_type};
 use protocol::header::{NotifyUnsubscribeLiteRequestHeader, SendMessageRequestHeader};
 use protocol::message::MessageId;
-use protocol::placement::OrderQueues;
+use protocol::placement::OrderTopicQueueCounts;
 use protocol::{RemotingCommand, request_code};
 
 use super::messages::TransactionId;
@@ -98,7 +98,7 @@ impl GrpcGateway {
         link: &Arc<MasterForwardingConnection>,
         session: &Arc<GrpcSession>,
         principal: &Principal,
-        queues: Option<&OrderQueues>,
+        queues: Option<&OrderTopicQueueCounts>,
         mut message: Message,
     ) -> Result<impl Future<Output = Result<SendResultEntry, Status>> + Send + use<>, Status> {
         let (broker, mut properties) = (&self.broker, Vec::new());

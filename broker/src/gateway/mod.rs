@@ -40,7 +40,7 @@ use self::consumer::MAX_POLL;
 use self::route::GrpcEndpointMapping;
 use self::session::{GrpcSession, JoinConsumerGroupRequest, TICK};
 use crate::authorization::{Authorizer, ClientProtocol, Principal, UnverifiedCaller};
-use crate::forward::MasterLinksByBrokerName;
+use crate::forward::MasterConnectionsByBrokerName;
 
 /// Longest request: 32 messages of 4 MiB, as in upstream.
 const REQUEST_BYTES: usize = 130 << 20;
@@ -61,7 +61,7 @@ struct GrpcGateway {
     max_sessions: usize,
     sessions: RwLock<GrpcSessionTable>,
     /// For changes of subscriptions, which no quota slows down.
-    links: MasterLinksByBrokerName,
+    links: MasterConnectionsByBrokerName,
 }
 
 /// Sessions by user and client id. A user cannot reach the session of another with the same id.
@@ -137,7 +137,7 @@ pub(crate) async fn serve(
         authorizer: Authorizer::of(&broker),
         max_sessions: connections,
         sessions: RwLock::default(),
-        links: MasterLinksByBrokerName::default(),
+        links: MasterConnectionsByBrokerName::default(),
         broker,
     });
     let limits = GrpcServerLimits {

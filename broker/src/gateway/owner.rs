@@ -9,18 +9,18 @@ use std::sync::Arc;
 use broker_core::metadata::topic::Topic;
 use grpc::code;
 use grpc::message::{Message, SendResultEntry, Status, message_type};
-use protocol::placement::OrderQueues;
+use protocol::placement::OrderTopicQueueCounts;
 use protocol::request_code;
 
 use super::messages::failed;
 use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, topic_not_found};
-use crate::authorization::{AccessControlled, AclResources, published};
+use crate::authorization::{AccessControlledRequest, AclResources, published};
 
 /// A client sends to this topic.
-struct PublishAccessRequest<'a>(&'a str);
+struct PublishPermissionCheck<'a>(&'a str);
 
-impl AccessControlled for PublishAccessRequest<'_> {
+impl AccessControlledRequest for PublishPermissionCheck<'_> {
     fn code(&self) -> i32 {
         request_code::SEND_MESSAGE_V2
     }
@@ -41,7 +41,7 @@ fn order_key(message: &Message) -> Option<&str> {
 
 /// The queue of a message in the group that owns it.
 #[inline]
-pub(super) fn queue_id(queues: Option<&OrderQueues>, message: &Message) -> Option<i32> {
+pub(super) fn queue_id(queues: Option<&OrderTopicQueueCounts>, message: &Message) -> Option<i32> {
     Some(queues?.owner(order_key(message)?)?.1)
 }
 
@@ -67,7 +67,7 @@ impl GrpcGateway {
         let prepared = async {
             caller
                 .principal
-                .authorize(PublishAccessRequest(topic.name()))?;
+                .authorize(PublishPermissionCheck(topic.name()))?;
             self.after_first_round(topic).await
         };
         let topic = match prepared.await {

@@ -18,7 +18,7 @@ use protocol::header::{
     EndTransactionRequestHeader, RecallMessageRequestHeader, RecallMessageResponseHeader,
 };
 use protocol::message::sys_flag;
-use protocol::placement::OrderQueues;
+use protocol::placement::OrderTopicQueueCounts;
 use protocol::send::SendHeader;
 use protocol::{EscapedHeaderText, RemotingCommand, request_code, response_code};
 use smallvec::SmallVec;
@@ -37,7 +37,7 @@ use crate::send::put::{
     MessageAppender, ProducerSendRequest, PutMessageBuffers, TransactionOrRecallHandle,
     wait_for_new_topic,
 };
-use crate::send::quotas::{SendPacing, SendRejection};
+use crate::send::quotas::{SendRefusedOrThrottled, SendThrottleMode};
 use crate::send::recall::{RecallRequest, recall};
 use crate::transaction::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
 
@@ -64,16 +64,16 @@ struct PendingSend {
 }
 
 /// The bytes of a call, which count towards `maxInFlightBytesPerConnection` until it ends.
-struct InFlightBytes<'a>(&'a AtomicUsize, usize);
+struct InFlightBytesGuard<'a>(&'a AtomicUsize, usize);
 
-impl<'a> InFlightBytes<'a> {
+impl<'a> InFlightBytesGuard<'a> {
     fn count(total: &'a AtomicUsize, bytes: usize) -> Self {
         total.fetch_add(bytes, Ordering::Relaxed);
         Self(total, bytes)
     }
 }
 
-impl Drop for InFlightBytes<'_> {
+impl Drop for InFlightBytesGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(self.1, Ordering::Relaxed);
     }
@@ -102,7 +102,7 @@ impl GrpcGateway {
         &self,
         caller: &GrpcCaller,
         session: &Arc<GrpcSession>,
-        queues: Option<&OrderQueues>,
+        queues: Option<&OrderTopicQueueCounts>,
         messages: Vec<Message>,
     ) -> Result<Vec<SendResultEntry>, Status> {
         let (broker, received) = (&self.broker, Instant::now());
@@ -153,7 +153,7 @@ impl GrpcGateway {
             }
         }
         let bytes = pending.iter().map(|send| send.bytes).sum();
-        let _in_flight = InFlightBytes::count(&session.in_flight_bytes, bytes);
+        let _in_flight = InFlightBytesGuard::count(&session.in_flight_bytes, bytes);
         group_commit::write(broker).await;
         let mut delay = Duration::ZERO;
         for mut send in pending {
@@ -201,7 +201,7 @@ impl GrpcGateway {
         link: &Arc<MasterForwardingConnection>,
         session: &Arc<GrpcSession>,
         caller: &GrpcCaller,
-        queues: Option<&OrderQueues>,
+        queues: Option<&OrderTopicQueueCounts>,
         messages: Vec<Message>,
     ) -> Vec<SendResultEntry> {
         let principal = &self.signer(caller);
@@ -379,7 +379,7 @@ fn append(
     appender: &MessageAppender<'_>,
     session: &Arc<GrpcSession>,
     principal: &Principal,
-    queues: Option<&OrderQueues>,
+    queues: Option<&OrderTopicQueueCounts>,
     mut message: Message,
     entry: usize,
     is_rest_of_batch: bool,
@@ -413,9 +413,9 @@ fn append(
             in_flight_bytes: session.in_flight_bytes.load(Ordering::Relaxed),
             quota_slots: &session.quota_slots,
             pacing: if is_rest_of_batch {
-                SendPacing::RestOfBatch
+                SendThrottleMode::RestOfBatch
             } else {
-                SendPacing::DelayedResponse
+                SendThrottleMode::DelayedResponse
             },
         })?;
         if session.add_publication(principal, &name) {
@@ -427,8 +427,8 @@ fn append(
             broker.node.stats.put_failed();
             match rejection {
                 _ if broker.metadata.topics.is_system_topic(&name) => system_topic(),
-                SendRejection::Refused(refused) => refused.into(),
-                SendRejection::Deferred(_) => busy().into(),
+                SendRefusedOrThrottled::Refused(refused) => refused.into(),
+                SendRefusedOrThrottled::Deferred(_) => busy().into(),
             }
         })?;
         drop(request);

@@ -9,11 +9,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::client::{ClientChannelInfo, ClientRegistration, ClientSession};
+use broker_core::client::{ClientChannelInfo, ClientRegistrationKey, ClientSession};
 use broker_core::pop::queue::{AutoRenewConsumerId, PopBatchId};
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{AutoRenewedPopBatch, PopQueueId};
-use broker_core::quota::ConnectionQuotaSlots;
+use broker_core::quota::ConnectionQuotaPermits;
 use broker_core::state::MetadataAckLevel;
 use bytes::Bytes;
 use futures::channel::mpsc::Sender;
@@ -31,10 +31,10 @@ use runtime::sync::Mutex;
 
 use super::delivery;
 use crate::authorization::{
-    AccessControlled, AclResources, Authorized, Principal, joined, published,
+    AccessControlledRequest, AclResources, Authorized, Principal, joined, published,
 };
-use crate::forward::{MasterLinksByBrokerName, RequestForwarder};
-use crate::pop::consume_request::PopRequestScope;
+use crate::forward::{MasterConnectionsByBrokerName, RequestForwarder};
+use crate::pop::consume_request::ConsumePermissionCheck;
 use crate::pop::leases;
 use crate::processor::client_manage;
 use crate::request_error::RequestError;
@@ -63,12 +63,14 @@ const SMALL_CHECK_BYTES: usize = 1024;
 pub(super) type TelemetrySender = Sender<Result<TelemetryCommand, GrpcError>>;
 
 /// A topic that a client may consume, with the type and the text of its filter.
-pub(super) type AuthorizedSubscription<'a> =
-    (&'a Authorized<PopRequestScope<'a>>, (&'a str, &'a str));
+pub(super) type AuthorizedSubscription<'a> = (
+    &'a Authorized<ConsumePermissionCheck<'a>>,
+    (&'a str, &'a str),
+);
 
 /// What a client does, as it has told or shown. The ledger has admitted all of it.
 #[derive(Default)]
-struct GrpcClientProfile {
+struct GrpcClientPubSubSettings {
     consumer_group: String,
     is_push: bool,
     /// It has said that it consumes lite topics.
@@ -78,7 +80,7 @@ struct GrpcClientProfile {
     publishing_topics: BTreeSet<String>,
 }
 
-impl GrpcClientProfile {
+impl GrpcClientPubSubSettings {
     fn filters(&self) -> impl Iterator<Item = (&str, (&str, &str))> {
         let all = self.subscriptions.iter();
         all.map(|(topic, (kind, text))| (topic.as_str(), (kind.as_str(), text.as_str())))
@@ -125,7 +127,7 @@ pub(super) fn is_push_consumer(kind: i32) -> bool {
 /// A client says that it belongs to this consumer group.
 pub(super) struct JoinConsumerGroupRequest(pub(super) String);
 
-impl AccessControlled for JoinConsumerGroupRequest {
+impl AccessControlledRequest for JoinConsumerGroupRequest {
     fn code(&self) -> i32 {
         request_code::HEART_BEAT
     }
@@ -148,7 +150,7 @@ fn holder_of(user: &str, client_id: &str) -> AutoRenewConsumerId {
 
 /// Whether a client is still there.
 #[derive(Default)]
-struct GrpcClientPresence {
+struct GrpcClientLiveness {
     /// The connection of its last call.
     connection: WeakGrpcConnection,
     /// Ticks since then.
@@ -158,7 +160,7 @@ struct GrpcClientPresence {
     commands: Option<TelemetrySender>,
 }
 
-impl GrpcClientPresence {
+impl GrpcClientLiveness {
     /// Returns whether the client has gone.
     fn tick(&mut self) -> bool {
         let has_stream = self
@@ -179,7 +181,7 @@ pub(super) struct GrpcSession {
     /// Stands for a connection in the tables of clients and waiting pops.
     id: u64,
     /// In quotas, a client counts as one connection.
-    pub(super) quota_slots: ConnectionQuotaSlots,
+    pub(super) quota_slots: ConnectionQuotaPermits,
     client_id: Arc<str>,
     /// Of the call that has opened the session.
     principal: Principal,
@@ -196,11 +198,11 @@ pub(super) struct GrpcSession {
     /// first.
     pub(super) lite_subscription_lock: tokio::sync::Mutex<()>,
     /// For messages that belong to other broker groups.
-    pub(super) links: MasterLinksByBrokerName,
+    pub(super) links: MasterConnectionsByBrokerName,
     /// Counts the receives that ask all groups, so that each is the first in turn.
     pub(super) receive_count: AtomicUsize,
-    presence: Mutex<GrpcClientPresence>,
-    profile: Mutex<GrpcClientProfile>,
+    presence: Mutex<GrpcClientLiveness>,
+    profile: Mutex<GrpcClientPubSubSettings>,
     holder: AutoRenewConsumerId,
     /// Batches that a push consumer has just got, oldest first. The log does not name their holder.
     unlogged_batches: Mutex<VecDeque<AutoRenewedPopBatch>>,
@@ -261,7 +263,7 @@ impl GrpcSession {
         Self {
             broker: Arc::clone(broker),
             id: Connection::next_id(),
-            quota_slots: ConnectionQuotaSlots::default(),
+            quota_slots: ConnectionQuotaPermits::default(),
             client_id: call.client_id().into(),
             principal: principal.clone(),
             language: LanguageCode::from_name(call.language()),
@@ -271,7 +273,7 @@ impl GrpcSession {
             forwarder: Mutex::default(),
             has_forwarded: AtomicBool::new(false),
             lite_subscription_lock: tokio::sync::Mutex::default(),
-            links: MasterLinksByBrokerName::default(),
+            links: MasterConnectionsByBrokerName::default(),
             receive_count: AtomicUsize::new(0),
             presence: Mutex::default(),
             profile: Mutex::default(),
@@ -348,7 +350,7 @@ impl GrpcSession {
             && principal.may(request_code::SEND_MESSAGE_V2, published(topic))
             && self.is_open()
             && (self.broker.clients.registrations)
-                .admit(self.id, ClientRegistration::Producer(topic.to_owned()))
+                .admit(self.id, ClientRegistrationKey::Producer(topic.to_owned()))
             && publishes.insert(topic.to_owned())
     }
 
@@ -394,7 +396,7 @@ impl GrpcSession {
     /// Sets the group and adds subscriptions. Fails and changes nothing if the ledger has no room.
     fn admit(
         &self,
-        profile: &mut GrpcClientProfile,
+        profile: &mut GrpcClientPubSubSettings,
         group: &str,
         is_push: bool,
         added: &[AuthorizedSubscription<'_>],

@@ -11,7 +11,7 @@ use broker_core::pop::{PopQueueId, PopTopicKind};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 use crate::group_topics::ConsumerGroupTopics;
-use crate::pop::lite_lag::{LiteGroupLag, bound_parent, is_parent_of};
+use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent, is_parent_of};
 
 /// The age of a message may have to be read from disk. After this time, the remaining ages are left
 /// out, so that a collector does not give up and miss all other metrics.
@@ -90,7 +90,7 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
 
 /// The backlog in all lite topics of a group, under the name of their parent.
 fn of_lite_topics(broker: &BrokerState, group: String) -> Option<ConsumerLag> {
-    let lag = LiteGroupLag::of(broker, &group, 0)?;
+    let lag = LiteConsumerGroupLag::of(broker, &group, 0)?;
     Some(ConsumerLag {
         group,
         is_retry: false,
@@ -131,7 +131,7 @@ impl OldestBacklogMessage {
 }
 
 #[derive(Default)]
-struct OldestBacklogMessages {
+struct OldestUnackedAndUnreadMessages {
     unacknowledged: OldestBacklogMessage,
     unread: OldestBacklogMessage,
 }
@@ -142,7 +142,7 @@ fn measure(
     group: &str,
     topic: &str,
     topic_kind: PopTopicKind,
-) -> Option<(ConsumerLag, OldestBacklogMessages)> {
+) -> Option<(ConsumerLag, OldestUnackedAndUnreadMessages)> {
     let stored = &*topic_kind.topic(group, topic);
     let config = &broker.metadata.topics.get(stored)?.config;
     let committed = broker.metadata.offsets.offsets(group, stored);
@@ -151,7 +151,7 @@ fn measure(
     let reads_all_queues = leases.is_none()
         && (committed.is_some() || ConsumerGroupTopics::of(broker, group).assigns_queues());
     let (mut ready, mut in_flight) = (0, 0);
-    let mut firsts = OldestBacklogMessages::default();
+    let mut firsts = OldestUnackedAndUnreadMessages::default();
     for id in 0..config.write_queue_nums.max(config.read_queue_nums) {
         let end = broker.store.max_offset(stored, id);
         let on_lease = leases.as_ref().and_then(|leases| {

@@ -9,11 +9,11 @@ use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use remoting::metrics::{MetricLabels, MetricsPage};
 
 use super::upstream_metrics;
-use crate::context::BrokerServices;
+use crate::context::BrokerContext;
 use crate::replication::ha;
 
 /// The response of `/metrics`. May read from disk.
-pub(super) fn text(context: &BrokerServices) -> String {
+pub(super) fn text(context: &BrokerContext) -> String {
     let broker = &context.state;
     let settings = &broker.node.settings;
     // The first three are upstream's, on every metric.

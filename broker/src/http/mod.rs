@@ -12,12 +12,12 @@ use broker_core::node::BrokerLifecyclePhase;
 use remoting::http::ProbeFailure;
 use runtime::sync::Mutex;
 
-use crate::context::BrokerServices;
+use crate::context::BrokerContext;
 
 /// The state behind the probes. It exists before the store is opened and until after it is closed.
 #[derive(Default)]
 pub struct HealthProbeState {
-    services: OnceLock<Weak<BrokerServices>>,
+    services: OnceLock<Weak<BrokerContext>>,
     server: Mutex<Option<remoting::http::HealthProbeServer>>,
 }
 
@@ -26,7 +26,7 @@ impl HealthProbeState {
         *self.server.lock() = server;
     }
 
-    pub(crate) fn attach(&self, context: &Arc<BrokerServices>) {
+    pub(crate) fn attach(&self, context: &Arc<BrokerContext>) {
         let _ = self.services.set(Arc::downgrade(context));
     }
 
@@ -34,7 +34,7 @@ impl HealthProbeState {
         drop(self.server.lock().take());
     }
 
-    fn services(&self) -> Option<Arc<BrokerServices>> {
+    fn services(&self) -> Option<Arc<BrokerContext>> {
         self.services.get()?.upgrade()
     }
 }

@@ -24,7 +24,7 @@ use store::PutError;
 
 use super::leases::record_at;
 use super::retries::redelivery_topic;
-use crate::append::inner::{InnerMessage, append_inner, copy_of};
+use crate::append::inner::{BrokerProducedMessage, append_inner, copy_of};
 
 /// This group's offset is the last record that is done, not the next one.
 const GROUP: &str = "CID_RMQ_SYS_REVIVE_GROUP";
@@ -103,7 +103,7 @@ impl PopCheckpoint {
 
 /// Checkpoints whose acknowledgements may still come.
 #[derive(Debug, Default)]
-struct OpenPopCheckpoints {
+struct UnackedPopCheckpoints {
     /// By their offset.
     checkpoints: BTreeMap<i64, PopCheckpoint>,
     acked_offsets: HashMap<PopCheckpointKey, Vec<i64>>,
@@ -111,7 +111,7 @@ struct OpenPopCheckpoints {
     latest_revive_ms: i64,
 }
 
-impl OpenPopCheckpoints {
+impl UnackedPopCheckpoints {
     /// Adds a record. Returns false if it cannot be read.
     fn add(&mut self, offset: i64, tag: &[u8], body: &[u8]) -> bool {
         match tag {
@@ -199,7 +199,7 @@ fn finish_queue(
     let done = offsets.query(GROUP, topic, queue_id);
     let mut next = done.map_or(0, |done| done + 1).max(min);
     let mut committed = next;
-    let mut open = OpenPopCheckpoints::default();
+    let mut open = UnackedPopCheckpoints::default();
     while next < max && !signal.is_stopped() {
         let units = store.query_consume_queue(topic, queue_id, next, UNITS)?;
         if units.is_empty() {
@@ -286,7 +286,7 @@ fn copy_back(
                 let (to, properties) =
                     redelivery_topic(broker, &settings, original, &record, key.pop_time)?;
                 let properties = String::from_utf8_lossy(&properties);
-                let copy = InnerMessage {
+                let copy = BrokerProducedMessage {
                     reconsume_times: record.reconsume_times.saturating_add(1),
                     ..copy_of(&record, &to, &properties)
                 };
@@ -359,7 +359,7 @@ mod tests {
     /// Records as a broker 5.3.3 writes them.
     #[test]
     fn what_was_not_acknowledged_is_found() {
-        let mut open = OpenPopCheckpoints::default();
+        let mut open = UnackedPopCheckpoints::default();
         let batch = r#""bn":"b","c":"G","pt":1000,"q":2,"so":7,"t":"T""#;
         let checkpoint =
             format!(r#"{{"bm":2,{batch},"d":[0,1,3,4,9],"it":60000,"n":5,"ro":0,"rp":null}}"#);

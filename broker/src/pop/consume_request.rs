@@ -2,10 +2,10 @@
 
 use std::borrow::Cow;
 
-use crate::authorization::{AccessControlled, AclResources, consumed};
+use crate::authorization::{AccessControlledRequest, AclResources, consumed};
 
 /// A request of a consumer group for the messages of a topic, or about their leases.
-pub(crate) struct PopRequestScope<'a> {
+pub(crate) struct ConsumePermissionCheck<'a> {
     /// The request's code.
     pub(crate) code: i32,
     pub(crate) group: Cow<'a, str>,
@@ -13,7 +13,7 @@ pub(crate) struct PopRequestScope<'a> {
     pub(crate) topic: Cow<'a, str>,
 }
 
-impl<'a> PopRequestScope<'a> {
+impl<'a> ConsumePermissionCheck<'a> {
     pub(crate) fn new(
         code: i32,
         group: impl Into<Cow<'a, str>>,
@@ -27,7 +27,7 @@ impl<'a> PopRequestScope<'a> {
     }
 }
 
-impl AccessControlled for PopRequestScope<'_> {
+impl AccessControlledRequest for ConsumePermissionCheck<'_> {
     fn code(&self) -> i32 {
         self.code
     }

@@ -20,7 +20,7 @@ use store::{AppendResult, PutError, ReadError};
 use tokio::time::timeout;
 
 use super::append_leases;
-use super::consume_request::PopRequestScope;
+use super::consume_request::ConsumePermissionCheck;
 use crate::append::group_commit::DurabilityTarget;
 use crate::append::inner::own_topic;
 use crate::authorization::Authorized;
@@ -63,7 +63,7 @@ pub(super) struct LeasedMessageRef<'a> {
 /// Consumers of lite topics are not told where a batch starts.
 fn locate<'a>(
     broker: &BrokerState,
-    request: &'a PopRequestScope<'_>,
+    request: &'a ConsumePermissionCheck<'_>,
     lite_topic: Option<&str>,
     mut message: PoppedMessageId,
 ) -> (Cow<'a, str>, PoppedMessageId) {
@@ -114,7 +114,7 @@ pub(crate) enum AckOutcome {
 /// Ends the leases of messages that were consumed. `outcome` is called for each, in order.
 pub(crate) fn acknowledge_all(
     broker: &BrokerState,
-    request: &Authorized<PopRequestScope<'_>>,
+    request: &Authorized<ConsumePermissionCheck<'_>>,
     lite_topic: Option<&str>,
     messages: &[PoppedMessageId],
     writer: &mut PopLeaseRecordWriter,
@@ -217,7 +217,7 @@ fn release(
 /// [`extend`] for a consumer.
 pub(crate) fn change_invisible_time(
     broker: &BrokerState,
-    request: &Authorized<PopRequestScope<'_>>,
+    request: &Authorized<ConsumePermissionCheck<'_>>,
     lite_topic: Option<&str>,
     message: PoppedMessageId,
     time: InvisibleTime,
@@ -264,7 +264,7 @@ pub(super) fn extend(
 /// The position in the log of a message that is on lease with this handle. May read from disk.
 pub(crate) fn position_if_held(
     broker: &BrokerState,
-    request: &Authorized<PopRequestScope<'_>>,
+    request: &Authorized<ConsumePermissionCheck<'_>>,
     lite_topic: Option<&str>,
     message: PoppedMessageId,
 ) -> Result<Option<i64>, ReadError> {

@@ -10,8 +10,8 @@ use broker_core::pop::queue::QueuePopLeases;
 use memory::MemoryReservation;
 use protocol::lite;
 
-use super::single_queue::SingleQueuePop;
-use super::{PopAttemptOutcome, PopCollector, ValidatedPopRequest};
+use super::single_queue::SingleQueuePopContext;
+use super::{PopAttemptOutcome, PopResultBuilder, ValidatedPopRequest};
 use crate::append::group_commit::DurabilityTarget;
 use crate::pop::leases;
 
@@ -20,13 +20,13 @@ const QUEUE: PopQueueId = PopQueueId::LITE;
 const MAX_EXAMINED: usize = 256;
 
 /// The client of a pop from lite topics.
-pub(crate) struct LiteConsumer {
+pub(crate) struct LitePopClient {
     pub(crate) client_id: Box<str>,
     /// Its group gets all lite topics.
     pub(crate) is_wildcard: bool,
 }
 
-impl LiteConsumer {
+impl LitePopClient {
     pub(super) fn key<'a>(&'a self, job: &'a ValidatedPopRequest) -> LiteClientKey<'a> {
         LiteClientKey {
             parent_topic: job.topic.name(),
@@ -37,9 +37,12 @@ impl LiteConsumer {
 }
 
 /// When a pop ends, in whatever way, the next one takes over what it has left in the ready list.
-pub(super) struct LitePopHandoffGuard<'a>(pub(super) &'a BrokerState, pub(super) LiteClientKey<'a>);
+pub(super) struct WakeNextLitePopOnDrop<'a>(
+    pub(super) &'a BrokerState,
+    pub(super) LiteClientKey<'a>,
+);
 
-impl Drop for LitePopHandoffGuard<'_> {
+impl Drop for WakeNextLitePopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.lite.wake_if_ready(self.1, &self.0.suspended_polls);
     }
@@ -49,7 +52,7 @@ impl Drop for LitePopHandoffGuard<'_> {
 /// it `may_block`.
 pub(super) fn attempt(
     broker: &BrokerState,
-    (job, consumer): (&ValidatedPopRequest, &LiteConsumer),
+    (job, consumer): (&ValidatedPopRequest, &LitePopClient),
     lease_topic: &Topic,
     memory: &mut Option<MemoryReservation>,
     may_block: bool,
@@ -62,7 +65,7 @@ pub(super) fn attempt(
         Ok(true) => return PopAttemptOutcome::Disk(QUEUE),
         Err(exceeded) => return PopAttemptOutcome::Refused(exceeded.into()),
     }
-    let mut collector = PopCollector::new(broker, job, memory);
+    let mut collector = PopResultBuilder::new(broker, job, memory);
     let mut target = DurabilityTarget::nothing(broker);
     let (mut served, mut otherwise) = (Vec::new(), PopAttemptOutcome::More);
     for _ in 0..MAX_EXAMINED {
@@ -126,10 +129,10 @@ fn scan(
     }
 }
 
-/// [`SingleQueuePop::run`] for the queue of a lite topic. After an error, the lite topic has to
-/// stay in the ready list.
+/// [`SingleQueuePopContext::run`] for the queue of a lite topic. After an error, the lite topic has
+/// to stay in the ready list.
 fn pop_queue(
-    collector: &mut PopCollector<'_>,
+    collector: &mut PopResultBuilder<'_>,
     queue: &str,
     lease_topic: &Topic,
     may_block: bool,
@@ -154,7 +157,7 @@ fn pop_queue(
     if committed > leases.committable_offset() {
         leases.skip_to(committed);
     }
-    let pop = SingleQueuePop {
+    let pop = SingleQueuePopContext {
         collector,
         topic_leases: &topic_leases,
         stored_topic: queue,

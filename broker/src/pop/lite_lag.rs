@@ -16,7 +16,7 @@ const MIN_RANKED: usize = 8;
 
 /// What a group has not acknowledged in its lite topics.
 #[derive(Debug, Default)]
-pub(crate) struct LiteGroupLag {
+pub(crate) struct LiteConsumerGroupLag {
     pub(crate) parent_topic: String,
     /// All such messages.
     pub(crate) messages: i64,
@@ -30,7 +30,7 @@ pub(crate) struct LiteGroupLag {
     pub(crate) top_by_age: Vec<LiteLagInfo>,
 }
 
-impl LiteGroupLag {
+impl LiteConsumerGroupLag {
     /// Returns `None` unless the group is bound to a parent. The rankings have at least `ranked`
     /// rows, if so many lite topics have lag. Reads up to twice as many messages, so it may block.
     pub(crate) fn of(broker: &BrokerState, group: &str, ranked: usize) -> Option<Self> {

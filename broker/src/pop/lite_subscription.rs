@@ -15,7 +15,7 @@ use protocol::lite::{
 use protocol::{RemotingCommand, request_code, response_code};
 use store::BoundaryType;
 
-use super::consume_request::PopRequestScope;
+use super::consume_request::ConsumePermissionCheck;
 use super::leases;
 use super::pop_request;
 use crate::authorization::Principal;
@@ -50,7 +50,11 @@ pub(crate) fn change_subscriptions(
         client_id: &change.client_id,
     };
     let code = request_code::LITE_SUBSCRIPTION_CTL;
-    let request = principal.authorize(PopRequestScope::new(code, key.group, key.parent_topic))?;
+    let request = principal.authorize(ConsumePermissionCheck::new(
+        code,
+        key.group,
+        key.parent_topic,
+    ))?;
     pop_request::on_master(broker)?;
     let settings = broker.metadata.groups.find(key.group);
     let attributes = pop_request::lite_attributes(settings.as_deref(), &request);

@@ -30,10 +30,10 @@ use broker_core::pop::queue::{
     MAX_BATCH, OrderedPopBatchInfo, OrderedPopDecision, PopBatchId, PopLeaseChange, QueuePopLeases,
 };
 use broker_core::pop::record::PopLeaseRecordWriter;
-use broker_core::pop::{GroupTopicPopLeases, PopLeaseQueues, PopQueueId, PopTopicKind};
+use broker_core::pop::{PopQueueId, PopTopicKind, TopicPopLeases, TopicPopLeasesInner};
 use broker_core::quota::{QuotaLimiter, RequestQuotas};
 use bytes::BytesMut;
-use memory::{MemoryReservation, PollReservation, SMALL_BYTES};
+use memory::{LongPollMemoryReservation, MemoryReservation, SMALL_BYTES};
 use protocol::message::records;
 use smallvec::SmallVec;
 use store::{
@@ -44,9 +44,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use self::leases::InvisibleTime;
-pub(crate) use self::lite::LiteConsumer;
-use self::lite::LitePopHandoffGuard;
-use self::single_queue::SingleQueuePop;
+pub(crate) use self::lite::LitePopClient;
+use self::lite::WakeNextLitePopOnDrop;
+use self::single_queue::SingleQueuePopContext;
 use crate::append::group_commit::DurabilityTarget;
 use crate::append::inner::{append, own_topic, queue_of};
 use crate::send::put::busy;
@@ -75,7 +75,7 @@ pub(crate) struct ValidatedPopRequest {
     pub(crate) invisible_ms: i64,
     pub(crate) filter: SubscriptionFilter,
     /// Counts the filter in the memory budget.
-    pub(crate) filter_memory: PollReservation,
+    pub(crate) filter_memory: LongPollMemoryReservation,
     /// Where a group begins that is new: at the last message, or at the first.
     pub(crate) starts_from_last: bool,
     /// Set if the group consumes in order. The text identifies this attempt of the consumer, and
@@ -86,7 +86,7 @@ pub(crate) struct ValidatedPopRequest {
     /// The quota of the consumer's user.
     pub(crate) user_quota: Option<Arc<QuotaLimiter>>,
     /// Set if the messages come from the lite topics of `topic`.
-    pub(crate) lite: Option<LiteConsumer>,
+    pub(crate) lite: Option<LitePopClient>,
 }
 
 impl ValidatedPopRequest {
@@ -162,7 +162,7 @@ pub(crate) async fn pop(
     is_there: impl Fn() -> bool,
 ) -> Result<PopResult, EmptyPopReason> {
     let mut is_last = false;
-    let _ready_list = (job.lite.as_ref()).map(|lite| LitePopHandoffGuard(broker, lite.key(job)));
+    let _ready_list = (job.lite.as_ref()).map(|lite| WakeNextLitePopOnDrop(broker, lite.key(job)));
     let search_until = deadline.max(Instant::now() + MIN_SEARCH_TIME);
     quotas::wait_for_pop(broker, job.quotas(), search_until).await?;
     let mut waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
@@ -315,7 +315,7 @@ fn attempt_in_memory(
         return PopAttemptOutcome::Nothing;
     };
     lease_queues.last_pop_at = Some(broker.node.clock.monotonic());
-    let mut collector = PopCollector::new(broker, job, memory);
+    let mut collector = PopResultBuilder::new(broker, job, memory);
     // Each decision has its own bits, so that none follows from another.
     let random = broker.leases.next_random();
     let [for_queue, for_retries, for_priority] = [0, 16, 32].map(|shift| (random >> shift) as u16);
@@ -401,7 +401,7 @@ fn sources(
 /// Removes the mark that a queue is being read, also after a panic.
 struct PopQueueReadGuard<'a> {
     broker: &'a BrokerState,
-    topic_leases: &'a GroupTopicPopLeases,
+    topic_leases: &'a TopicPopLeases,
     queue: PopQueueId,
 }
 
@@ -413,7 +413,7 @@ impl Drop for PopQueueReadGuard<'_> {
         lease_queues.being_read.remove(&self.queue);
         if std::mem::take(&mut lease_queues.needs_wakeup) {
             drop(lease_queues);
-            let GroupTopicPopLeases { topic, group, .. } = self.topic_leases;
+            let TopicPopLeases { topic, group, .. } = self.topic_leases;
             self.broker.suspended_polls.wake_pop(topic, group);
         }
     }
@@ -453,7 +453,7 @@ fn attempt_with_disk(
     let is_first_pop = offsets.query(&job.group, &name, queue_id.id).is_none();
     let first = is_first_pop.then(|| first_offset(broker, job, queue_id, queue));
     let topic_leases = broker.leases.open(&job.group, job.topic.name());
-    let mut collector = PopCollector::new(broker, job, memory);
+    let mut collector = PopResultBuilder::new(broker, job, memory);
     let mut target = DurabilityTarget::nothing(broker);
     let Some(mut lease_queues) = topic_leases.lock() else {
         return PopAttemptOutcome::Nothing;
@@ -478,7 +478,7 @@ fn attempt_with_disk(
         topic_leases: &topic_leases,
         queue: queue_id,
     };
-    let pop = SingleQueuePop {
+    let pop = SingleQueuePopContext {
         collector: &mut collector,
         topic_leases: &topic_leases,
         stored_topic: &name,
@@ -518,7 +518,7 @@ fn first_offset(
 }
 
 /// What was found for one pop so far.
-struct PopCollector<'a> {
+struct PopResultBuilder<'a> {
     broker: &'a BrokerState,
     request: &'a ValidatedPopRequest,
     pop_time: i64,
@@ -536,7 +536,7 @@ struct PopCollector<'a> {
     has_more: bool,
 }
 
-impl<'a> PopCollector<'a> {
+impl<'a> PopResultBuilder<'a> {
     fn new(
         broker: &'a BrokerState,
         request: &'a ValidatedPopRequest,
@@ -613,7 +613,7 @@ impl<'a> PopCollector<'a> {
     /// the group has never read from the queue and the disk is needed to decide where it begins.
     fn position<'b>(
         &mut self,
-        lease_queues: &'b mut PopLeaseQueues,
+        lease_queues: &'b mut TopicPopLeasesInner,
         id: PopQueueId,
         topic: &Topic,
         queue: &ConsumeQueue,
@@ -657,7 +657,7 @@ impl<'a> PopCollector<'a> {
     /// Reads the next messages of a queue from memory. Returns false if they are on disk.
     fn read(
         &mut self,
-        lease_queues: &mut PopLeaseQueues,
+        lease_queues: &mut TopicPopLeasesInner,
         id: PopQueueId,
         topic: &Topic,
         queue: &Arc<ConsumeQueue>,
@@ -702,7 +702,7 @@ impl<'a> PopCollector<'a> {
     /// Prepares the leases for what was read from a queue. The records begin at `start`.
     fn take(
         &mut self,
-        lease_queues: &mut PopLeaseQueues,
+        lease_queues: &mut TopicPopLeasesInner,
         id: PopQueueId,
         queue: &ConsumeQueue,
         result: &GetMessageResult,
@@ -767,8 +767,8 @@ impl<'a> PopCollector<'a> {
     /// Stores the leases, and then they count.
     fn finish(
         mut self,
-        topic_leases: &GroupTopicPopLeases,
-        lease_queues: &mut PopLeaseQueues,
+        topic_leases: &TopicPopLeases,
+        lease_queues: &mut TopicPopLeasesInner,
         topic: &Topic,
     ) -> PopAttemptOutcome {
         let broker = self.broker;
@@ -790,7 +790,7 @@ impl<'a> PopCollector<'a> {
             };
         }
         let offsets = &broker.metadata.offsets;
-        let GroupTopicPopLeases { group, topic, .. } = topic_leases;
+        let TopicPopLeases { group, topic, .. } = topic_leases;
         for (id, change) in self.changes.drain(..) {
             if let Some(leases) = lease_queues.queues.get_mut(&id) {
                 leases.apply(&change);
@@ -956,7 +956,7 @@ pub(crate) async fn wait_for_message(
 pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (BytesMut, i64) {
     let known = broker.leases.find(&job.group, job.topic.name());
     let memory = &mut None;
-    let mut collector = PopCollector::new(broker, job, memory);
+    let mut collector = PopResultBuilder::new(broker, job, memory);
     let name = job.topic.name();
     let queues = match job.queue_id {
         Some(id) => id..id + 1,

@@ -8,16 +8,16 @@ use broker_core::metadata::topic::{MAX_RETRY_TOPIC_BYTES, Topic, perm};
 use broker_core::pop::PopTopicKind;
 use broker_core::pop::handle::{ORDERED, ReceiptHandle};
 use broker_core::pop::queue::MAX_BATCH;
-use broker_core::quota::ConnectionQuotaSlots;
+use broker_core::quota::ConnectionQuotaPermits;
 use config::broker::BrokerConfig;
-use memory::PollReservation;
+use memory::LongPollMemoryReservation;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::lite::{self, LiteGroupAttributes};
 use protocol::quota::QuotaKind;
 use protocol::response_code;
 
-use super::consume_request::PopRequestScope;
-use super::{LiteConsumer, PoppedQueueBatch, ValidatedPopRequest};
+use super::consume_request::ConsumePermissionCheck;
+use super::{LitePopClient, PoppedQueueBatch, ValidatedPopRequest};
 use crate::authorization::Authorized;
 use crate::pull::subscription;
 use crate::request_error::{RequestError, no_memory_for_poll};
@@ -40,7 +40,7 @@ pub(crate) struct PopOptions<'a> {
     /// no filter.
     pub(crate) lite_client_id: Option<&'a str>,
     /// Those of the consumer's connection.
-    pub(crate) quota_slots: &'a ConnectionQuotaSlots,
+    pub(crate) quota_slots: &'a ConnectionQuotaPermits,
     /// The others are as in [`ValidatedPopRequest`].
     pub(crate) starts_from_last: bool,
     pub(crate) order_attempt_id: Option<Box<str>>,
@@ -50,7 +50,7 @@ pub(crate) struct PopOptions<'a> {
 pub(crate) fn validate(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
-    request: &Authorized<PopRequestScope<'_>>,
+    request: &Authorized<ConsumePermissionCheck<'_>>,
     options: PopOptions<'_>,
 ) -> Result<ValidatedPopRequest, RequestError> {
     let mut job = job(
@@ -63,7 +63,7 @@ pub(crate) fn validate(
     if let Some(client_id) = options.lite_client_id {
         check_lite_client(&job, client_id)?;
         let settings = broker.metadata.groups.find(&job.group);
-        job.lite = Some(LiteConsumer {
+        job.lite = Some(LitePopClient {
             client_id: client_id.into(),
             is_wildcard: lite_attributes(settings.as_deref(), request)?.is_wildcard,
         });
@@ -99,7 +99,7 @@ pub(crate) fn set_filter(
 pub(crate) fn job(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
-    request: &Authorized<PopRequestScope<'_>>,
+    request: &Authorized<ConsumePermissionCheck<'_>>,
     queue_id: i32,
     order_attempt_id: Option<Box<str>>,
 ) -> Result<ValidatedPopRequest, RequestError> {
@@ -177,7 +177,7 @@ pub(crate) fn job(
         max_count: MAX_BATCH,
         invisible_ms: 0,
         filter: SubscriptionFilter::All,
-        filter_memory: PollReservation::default(),
+        filter_memory: LongPollMemoryReservation::default(),
         starts_from_last: false,
         order_attempt_id,
         connection_id: 0,
@@ -205,7 +205,7 @@ pub(super) fn check_lite_client(
 /// The attributes of the request's group, which must be bound to its topic.
 pub(super) fn lite_attributes<'a>(
     settings: Option<&'a SubscriptionGroupConfig>,
-    PopRequestScope { group, topic, .. }: &PopRequestScope<'_>,
+    ConsumePermissionCheck { group, topic, .. }: &ConsumePermissionCheck<'_>,
 ) -> Result<LiteGroupAttributes<'a>, RequestError> {
     let attributes = settings.and_then(|settings| LiteGroupAttributes::of(&settings.attributes));
     let bound = attributes.filter(|attributes| attributes.parent_topic == *topic);

@@ -1,7 +1,7 @@
 //! Applies the quotas of users and topics to pops. The accounts are in [`broker_core::quota`].
 
 use broker_core::BrokerState;
-use broker_core::quota::{PollQuotaSlots, RequestQuotas};
+use broker_core::quota::{LongPollQuotaPermits, RequestQuotas};
 use tokio::time::Instant;
 
 use super::EmptyPopReason;
@@ -31,7 +31,7 @@ pub(super) async fn wait_for_pop(
 /// Counts a pop that waits.
 pub(super) fn admit_waiting_pop(
     quotas: RequestQuotas<'_>,
-) -> Result<PollQuotaSlots, EmptyPopReason> {
+) -> Result<LongPollQuotaPermits, EmptyPopReason> {
     let slots = quotas.admit_waiting_poll();
     slots.map_err(|_| EmptyPopReason::TooMany)
 }

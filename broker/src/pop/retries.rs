@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
-use broker_core::pop::{GroupTopicPopLeases, PopQueueId, PopTopicKind};
+use broker_core::pop::{PopQueueId, PopTopicKind, TopicPopLeases};
 use bytes::Bytes;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
@@ -150,7 +150,7 @@ fn returned_properties(
 /// became master.
 pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
     let now = broker.node.clock.monotonic();
-    let pops = |topic_leases: &GroupTopicPopLeases| {
+    let pops = |topic_leases: &TopicPopLeases| {
         let asked = topic_leases
             .lock()
             .and_then(|lease_queues| lease_queues.last_pop_at);
@@ -220,7 +220,7 @@ fn migrate_to_pull(broker: &Arc<BrokerState>, group: &str, topic: &str, topic_ki
 }
 
 /// Moves what a group has left in the retry topic for pulls to those that it pops from.
-fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases) {
+fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &TopicPopLeases) {
     let group = &*topic_leases.group;
     let stored = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
     let members = broker.clients.consumers.group(group);

@@ -10,8 +10,8 @@ use broker_core::BrokerState;
 use broker_core::metadata::topic::{LEASE_TOPIC, Topic};
 use broker_core::pop::queue::{PopBatchId, PopLeaseChange};
 use broker_core::pop::record::PopLeaseRecordWriter;
-use broker_core::pop::{GroupTopicPopLeases, PopLeaseQueues, PopLeaseTableLoader, PopQueueId};
-use broker_core::service::{NextStep, Service, ServiceSignal};
+use broker_core::pop::{PopLeaseTableLoader, PopQueueId, TopicPopLeases, TopicPopLeasesInner};
+use broker_core::service::{NextServiceStep, Service, ServiceSignal};
 use bytes::Bytes;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::lite;
@@ -21,7 +21,7 @@ use store::PutError;
 use super::checkpoints;
 use super::leases::{self, InvisibleTime, record_at};
 use super::retries::{self, redelivery_topic};
-use crate::append::inner::{InnerMessage, append_inner, copy_of, of_broker, own_topic};
+use crate::append::inner::{BrokerProducedMessage, append_inner, copy_of, of_broker, own_topic};
 
 /// The consumer group whose offset says from where the leases must be read.
 const GROUP: &str = "CID_RMQ_SYS_LEASES";
@@ -76,7 +76,7 @@ impl Service for PopReviveWorker {
         self.service.state.leases.signal()
     }
 
-    fn step(&mut self) -> NextStep {
+    fn step(&mut self) -> NextServiceStep {
         let state = &self.service.state;
         let BrokerState {
             node,
@@ -94,7 +94,7 @@ impl Service for PopReviveWorker {
             let is_complete =
                 state.wait_written(end, acks.epoch()) && store.wait_flushed(end, FLUSH_TIMEOUT);
             if !is_complete || !self.service.read(&mut self.progress) {
-                return NextStep::Retry(RETRY_AFTER);
+                return NextServiceStep::Retry(RETRY_AFTER);
             }
         }
         if clock.monotonic().saturating_sub(self.last_cleanup_at) >= HOUSEKEEPING_INTERVAL {
@@ -105,10 +105,10 @@ impl Service for PopReviveWorker {
         }
         let now = clock.now_ms();
         match leases.next_expiry(|| self.service.revive(now)) {
-            i64::MAX => NextStep::After(HOUSEKEEPING_INTERVAL),
+            i64::MAX => NextServiceStep::After(HOUSEKEEPING_INTERVAL),
             next => {
                 let rest = u64::try_from(next - now).unwrap_or(0);
-                NextStep::After(Duration::from_millis(rest).min(CLOCK_CHECK_INTERVAL))
+                NextServiceStep::After(Duration::from_millis(rest).min(CLOCK_CHECK_INTERVAL))
             }
         }
     }
@@ -253,7 +253,7 @@ impl PopReviveService {
                 let (ended, is_free, due) = expired(&mut lease_queues, now);
                 drop(lease_queues);
                 if is_free {
-                    let GroupTopicPopLeases { topic, group, .. } = &*topic_leases;
+                    let TopicPopLeases { topic, group, .. } = &*topic_leases;
                     self.state.wake_consumers(topic, group);
                 }
                 if ended.is_empty() {
@@ -286,12 +286,12 @@ impl PopReviveService {
     /// Commits offsets behind messages whose copies are safe now. Returns whether others are not.
     fn commit_durable(
         &self,
-        topic_leases: &GroupTopicPopLeases,
-        lease_queues: &mut PopLeaseQueues,
+        topic_leases: &TopicPopLeases,
+        lease_queues: &mut TopicPopLeasesInner,
     ) -> bool {
         let store = &self.state.store;
         let safe = store.flushed_offset().min(store.confirm_offset());
-        let GroupTopicPopLeases { group, topic, .. } = topic_leases;
+        let TopicPopLeases { group, topic, .. } = topic_leases;
         let mut is_open = false;
         for (id, leases) in &mut lease_queues.queues {
             if leases.has_moved() {
@@ -323,7 +323,7 @@ impl PopReviveService {
             let Some(mut lease_queues) = topic_leases.lock() else {
                 continue;
             };
-            let GroupTopicPopLeases { group, topic, .. } = &*topic_leases;
+            let TopicPopLeases { group, topic, .. } = &*topic_leases;
             for (id, leases) in &mut lease_queues.queues {
                 // This also commits what was skipped because no consumer wants it.
                 leases::commit(&self.state, group, topic, *id, leases);
@@ -401,7 +401,7 @@ impl PopReviveService {
 /// Moves messages whose lease has ended to the group's retry topic or dead-letter topic.
 pub(super) struct ExpiredPopReviver<'a> {
     pub(super) broker: &'a BrokerState,
-    pub(super) topic_leases: &'a GroupTopicPopLeases,
+    pub(super) topic_leases: &'a TopicPopLeases,
     /// How often the messages were retried without leaving their queue, because it is ordered.
     pub(super) retries_in_place: i32,
 }
@@ -411,7 +411,7 @@ impl ExpiredPopReviver<'_> {
     /// as an error after the others are copied.
     pub(super) fn run(&self, ended: &[ExpiredPopBatch]) -> Result<(), PutError> {
         let broker = self.broker;
-        let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
+        let TopicPopLeases { group, topic, .. } = self.topic_leases;
         let settings = broker.metadata.groups.find(group);
         let (mut found, mut gone, mut bytes) = (Vec::new(), Vec::new(), 0);
         let mut read_result = Ok(());
@@ -514,7 +514,7 @@ impl ExpiredPopReviver<'_> {
             return Ok(());
         }
         let broker = self.broker;
-        let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
+        let TopicPopLeases { group, topic, .. } = self.topic_leases;
         let records: Vec<MessageRecordView<'_>> = found
             .iter()
             .filter_map(|((queue, batch, _), bytes)| {
@@ -558,7 +558,7 @@ impl ExpiredPopReviver<'_> {
         for (at, change) in changes.iter().enumerate() {
             let Some(change) = change else { continue };
             let (record, (to, _)) = (&records[at], &copies[at]);
-            messages.push(InnerMessage {
+            messages.push(BrokerProducedMessage {
                 reconsume_times: record.reconsume_times.saturating_add(1),
                 ..copy_of(record, to, &texts[at])
             });
@@ -608,7 +608,7 @@ impl ExpiredPopReviver<'_> {
         error: &PutError,
     ) -> Result<(), PutError> {
         if let [((queue, batch, offset), _)] = found {
-            let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
+            let TopicPopLeases { group, topic, .. } = self.topic_leases;
             tracing::error!(%group, %topic, queue = queue.id, offset, %error, "a message that was not acknowledged cannot be copied to a retry topic");
             return self.postpone(
                 (*queue, *batch, *offset),
@@ -623,7 +623,7 @@ impl ExpiredPopReviver<'_> {
 
 /// Messages whose lease has ended, whether an ordered queue is free again, and when the next lease
 /// ends.
-fn expired(lease_queues: &mut PopLeaseQueues, now: i64) -> (Vec<ExpiredPopBatch>, bool, i64) {
+fn expired(lease_queues: &mut TopicPopLeasesInner, now: i64) -> (Vec<ExpiredPopBatch>, bool, i64) {
     let (mut ended, mut is_free, mut due) = (Vec::new(), false, i64::MAX);
     let mut rest = MAX_BATCH_MESSAGES;
     for (id, leases) in &mut lease_queues.queues {

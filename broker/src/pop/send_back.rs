@@ -12,8 +12,8 @@ use protocol::{request_code, response_code};
 use smallvec::smallvec;
 
 use super::retries::retry_properties;
-use crate::append::inner::{self, InnerMessage};
-use crate::authorization::{AccessControlled, AclResources, Authorized, joined};
+use crate::append::inner::{self, BrokerProducedMessage};
+use crate::authorization::{AccessControlledRequest, AclResources, Authorized, joined};
 use crate::request_error::RequestError;
 
 /// Queues of a dead-letter topic (upstream `DLQ_NUMS_PER_GROUP`).
@@ -31,7 +31,7 @@ pub(crate) struct SendBackRequest {
     pub(crate) unit_mode: bool,
 }
 
-impl AccessControlled for SendBackRequest {
+impl AccessControlledRequest for SendBackRequest {
     fn code(&self) -> i32 {
         request_code::CONSUMER_SEND_MSG_BACK
     }
@@ -136,7 +136,7 @@ pub(crate) fn send_back(
     let queue_id = fastrand::i32(0..queues.max(1));
 
     let properties = retry_properties(&record, delay);
-    let message = InnerMessage {
+    let message = BrokerProducedMessage {
         topic: &target,
         queue_id,
         flag: record.flag,

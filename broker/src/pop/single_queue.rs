@@ -6,20 +6,20 @@ use broker_core::pop::queue::{
     MAX_BATCH, OrderedPopBatchInfo, OrderedPopDecision, PopLeaseChange, QueuePopLeases,
 };
 use broker_core::pop::record::PopLeaseRecordWriter;
-use broker_core::pop::{GroupTopicPopLeases, PopLeaseQueues, PopQueueId};
+use broker_core::pop::{PopQueueId, TopicPopLeases, TopicPopLeasesInner};
 use bytes::BytesMut;
 use protocol::message::records;
 use runtime::sync::MutexGuard;
 use store::{GetMessageStatus, NonBlockingGetOutcome};
 
 use super::revive::ExpiredPopReviver;
-use super::{PopAttemptOutcome, PopCollector, PoppedQueueBatch, append_leases, leases};
+use super::{PopAttemptOutcome, PopResultBuilder, PoppedQueueBatch, append_leases, leases};
 use crate::pull;
 use crate::send::put::busy;
 
 /// The messages for a new batch.
 #[derive(Default)]
-struct PopBatchDraft {
+struct PopBatchBuilder {
     offsets: Vec<i64>,
     /// How many times each was handed out before. Empty unless the batch is a redelivery.
     reconsume_times: Vec<u16>,
@@ -30,9 +30,9 @@ struct PopBatchDraft {
 }
 
 /// The errors of its functions say how the pop goes on without this batch.
-pub(super) struct SingleQueuePop<'a, 'b> {
-    pub(super) collector: &'a mut PopCollector<'b>,
-    pub(super) topic_leases: &'a GroupTopicPopLeases,
+pub(super) struct SingleQueuePopContext<'a, 'b> {
+    pub(super) collector: &'a mut PopResultBuilder<'b>,
+    pub(super) topic_leases: &'a TopicPopLeases,
     /// The topic under which the store has the queue.
     pub(super) stored_topic: &'a str,
     pub(super) queue: PopQueueId,
@@ -40,20 +40,20 @@ pub(super) struct SingleQueuePop<'a, 'b> {
     pub(super) may_block: bool,
 }
 
-impl SingleQueuePop<'_, '_> {
+impl SingleQueuePopContext<'_, '_> {
     /// Adds a batch to the collector, and returns the end of its lease in the log; `None` if the
     /// queue has nothing now. Without a batch, the caller must discard the added records.
     ///
     /// `lease_queues` is the lock under which the caller has applied resets and commits.
     pub(super) fn run(
         mut self,
-        lease_queues: MutexGuard<'_, PopLeaseQueues>,
+        lease_queues: MutexGuard<'_, TopicPopLeasesInner>,
     ) -> Result<Option<u64>, PopAttemptOutcome> {
         let start = self.collector.records.len();
         let (from, decision) = self.decide(lease_queues)?;
-        let mut draft = PopBatchDraft {
+        let mut draft = PopBatchBuilder {
             next_offset: from,
-            ..PopBatchDraft::default()
+            ..PopBatchBuilder::default()
         };
         match &decision {
             OrderedPopDecision::Taken => return Ok(None),
@@ -100,7 +100,7 @@ impl SingleQueuePop<'_, '_> {
     /// queue that have had their last attempt go to the dead-letter topic first.
     fn decide(
         &self,
-        mut lease_queues: MutexGuard<'_, PopLeaseQueues>,
+        mut lease_queues: MutexGuard<'_, TopicPopLeasesInner>,
     ) -> Result<(i64, OrderedPopDecision), PopAttemptOutcome> {
         let (broker, now) = (self.collector.broker, self.collector.pop_time);
         let leases = lease_queues.queues.get_mut(&self.queue);
@@ -142,7 +142,7 @@ impl SingleQueuePop<'_, '_> {
     }
 
     /// Adds messages that were never handed out, as far as there is room. Adds none if it fails.
-    fn read_next(&mut self, draft: &mut PopBatchDraft) -> Result<(), PopAttemptOutcome> {
+    fn read_next(&mut self, draft: &mut PopBatchBuilder) -> Result<(), PopAttemptOutcome> {
         let (broker, topic, queue) = (self.collector.broker, self.stored_topic, self.queue);
         draft.next_offset = draft
             .next_offset
@@ -182,7 +182,7 @@ impl SingleQueuePop<'_, '_> {
     fn read_again(
         &mut self,
         messages: &[(i64, u16)],
-        draft: &mut PopBatchDraft,
+        draft: &mut PopBatchBuilder,
     ) -> Result<(), PopAttemptOutcome> {
         let (broker, topic) = (self.collector.broker, self.stored_topic);
         let room = self.collector.request.max_count.min(MAX_BATCH) - self.collector.message_count;
@@ -211,12 +211,12 @@ impl SingleQueuePop<'_, '_> {
     fn lease(
         self,
         leases: &mut QueuePopLeases,
-        draft: PopBatchDraft,
+        draft: PopBatchBuilder,
         start: usize,
     ) -> Result<Option<u64>, PopAttemptOutcome> {
         let (is_lite, collector, queue) = (self.is_lite(), self.collector, self.queue);
         let (broker, job) = (collector.broker, collector.request);
-        let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
+        let TopicPopLeases { group, topic, .. } = self.topic_leases;
         draft
             .lost_offsets
             .iter()

@@ -8,7 +8,7 @@ use broker_core::BrokerState;
 use broker_core::access::plain::{PlainAccessConfig, PlainAcl, PlainAclEdit};
 use protocol::{RemotingCommand, json, response_code};
 
-use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, body, ok};
+use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, body, ok};
 
 /// Response codes of 4.9 for failed changes. 5.x uses the same numbers for other things.
 const UPDATE_FAILED: i32 = 209;

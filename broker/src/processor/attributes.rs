@@ -8,7 +8,7 @@ use broker_core::metadata::topic::placement::ORDER_WRITER;
 use broker_core::metadata::topic::{InvalidTopicName, validate_name};
 use protocol::constants::{ORDER_PLACEMENT, PLACEMENT_BROKER, PLACEMENT_CLUSTER};
 use protocol::lite;
-use protocol::placement::{ORDER_QUEUES, OrderQueues, ParseOrderQueuesError};
+use protocol::placement::{ORDER_QUEUES, OrderTopicQueueCounts, ParseOrderTopicQueueCountsError};
 use protocol::quota::{ATTRIBUTE_PREFIX, QuotaKind};
 
 use crate::request_error::RequestError;
@@ -41,7 +41,7 @@ pub(super) enum AttributeError {
     #[error(transparent)]
     TopicName(#[from] InvalidTopicName),
     #[error(transparent)]
-    OrderQueues(#[from] ParseOrderQueuesError),
+    OrderQueues(#[from] ParseOrderTopicQueueCountsError),
 }
 
 impl From<AttributeError> for RequestError {
@@ -102,9 +102,11 @@ const TOPIC_ATTRIBUTES: &[AttributeSpec] = &[
     AttributeSpec::changeable(ORDER_PLACEMENT, |value| {
         one_of(value, &[PLACEMENT_CLUSTER, PLACEMENT_BROKER])
     }),
-    AttributeSpec::changeable(ORDER_QUEUES, |value| match value.parse::<OrderQueues>() {
-        Ok(_) => Ok(()),
-        Err(error) => Err(error.into()),
+    AttributeSpec::changeable(ORDER_QUEUES, |value| {
+        match value.parse::<OrderTopicQueueCounts>() {
+            Ok(_) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }),
     AttributeSpec::changeable(ORDER_WRITER, |_| Ok(())),
 ];

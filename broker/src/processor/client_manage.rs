@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::access::{AclActionSet, AclResourceType};
-use broker_core::client::{ClientChannelInfo, ClientRegistration};
+use broker_core::client::{ClientChannelInfo, ClientRegistrationKey};
 use broker_core::metadata::topic::perm;
 use protocol::body::{CheckClientRequestBody, ConsumerData, HeartbeatData};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::connection::Connection;
 
-use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, body, ok};
+use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, body, ok};
 use crate::authorization::{
-    AccessControlled, AclResources, Authorized, Principal, joined, resource,
+    AccessControlledRequest, AclResources, Authorized, Principal, joined, resource,
 };
 use crate::pull::subscription;
 
@@ -42,7 +42,7 @@ pub(crate) fn heartbeat(
     ok()
 }
 
-impl AccessControlled for HeartbeatData {
+impl AccessControlledRequest for HeartbeatData {
     fn code(&self) -> i32 {
         request_code::HEART_BEAT
     }
@@ -82,7 +82,7 @@ pub(crate) fn register(
     }
     for data in &heartbeat.producer_data_set {
         let group = &data.group_name;
-        if ledger.admit(connection, ClientRegistration::Producer(group.clone())) {
+        if ledger.admit(connection, ClientRegistrationKey::Producer(group.clone())) {
             broker.clients.producers.register(group, info.clone());
         } else {
             outcome = Err(no_room());
@@ -157,8 +157,8 @@ pub(crate) fn unregister_client(
     }
     let consumer_group = request.text_or_blank("consumerGroup");
     for ended in [
-        ClientRegistration::Producer(producer_group.to_owned()),
-        ClientRegistration::Consumer(consumer_group.to_owned()),
+        ClientRegistrationKey::Producer(producer_group.to_owned()),
+        ClientRegistrationKey::Consumer(consumer_group.to_owned()),
     ] {
         broker
             .clients

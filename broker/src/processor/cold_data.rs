@@ -6,7 +6,7 @@ use broker_core::BrokerState;
 use config::properties::Properties;
 use protocol::{RemotingCommand, response_code};
 
-use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok, ok_text};
+use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, ok, ok_text};
 use crate::pull::cold_read_limits;
 
 /// Values of `READ_AHEAD_MODE`, as of `madvise`.

@@ -10,7 +10,7 @@ use protocol::body::{
 };
 use protocol::{RemotingCommand, response_code};
 
-use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok_json};
+use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, ok_json};
 
 /// GET_CONSUMER_CONNECTION_LIST (203).
 pub(crate) fn get_consumer_connection_list(

@@ -17,7 +17,7 @@ use protocol::{RemotingCommand, response_code};
 use store::BoundaryType;
 use tokio::time::Instant;
 
-use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, body, ok, ok_json};
+use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, body, ok, ok_json};
 use crate::append::static_topics::physical_queue;
 use crate::blocking::run_blocking;
 use crate::pop::{leases, pop_request};

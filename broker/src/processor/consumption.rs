@@ -13,9 +13,9 @@ use protocol::body::{
 };
 use protocol::{RemotingCommand, response_code};
 
-use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok, ok_json, ok_keyed};
+use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, ok, ok_json, ok_keyed};
 use crate::group_topics::{ConsumerGroupTopics, groups_of_topic};
-use crate::pop::lite_lag::{LiteGroupLag, bound_parent};
+use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent};
 
 /// Separates topics in the `topicList` of GET_CONSUME_STATS.
 pub(super) const TOPIC_LIST_SEPARATOR: char = ';';
@@ -45,7 +45,7 @@ pub(crate) fn get_consume_stats(
     let mut stats = ConsumeStats::default();
     let is_asked = |parent: String| asked == ("", "") || topics.contains(&parent);
     if bound_parent(broker, group).is_some_and(is_asked)
-        && let Some(lag) = LiteGroupLag::of(broker, group, 0)
+        && let Some(lag) = LiteConsumerGroupLag::of(broker, group, 0)
     {
         stats.lite_lag = Some(lag.messages);
         stats.lite_lag_ms = Some(lag.age_ms(broker.node.clock.now_ms()));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use broker_core::BrokerState;
 use broker_core::ack::{PendingSendAck, SendAck, SendAckPayload};
 use bytes::BytesMut;
-use protocol::command::DetachedReplyTarget;
+use protocol::command::OwnedResponseCorrelation;
 use protocol::response_code;
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
@@ -16,7 +16,7 @@ use crate::append::group_commit::{DurabilityTarget, SendAckWriter};
 /// What the response repeats from its request.
 #[derive(Clone, Copy)]
 pub(super) struct DeferredRequestContext {
-    pub(super) reply: DetachedReplyTarget,
+    pub(super) reply: OwnedResponseCorrelation,
     frame_len: usize,
     pub(super) received: Instant,
 }

@@ -13,10 +13,10 @@ use protocol::header::{
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{RequestError, RequestHandlerResult, ok, ok_json};
-use crate::context::BrokerServices;
+use crate::context::BrokerContext;
 use crate::replication::dledger::service::DLedgerHandle;
 
-fn group(broker: &BrokerServices) -> Result<&DLedgerHandle, RequestError> {
+fn group(broker: &BrokerContext) -> Result<&DLedgerHandle, RequestError> {
     broker.dledger.get().ok_or_else(|| {
         RequestError::new(
             response_code::REQUEST_CODE_NOT_SUPPORTED,
@@ -55,7 +55,7 @@ fn conf(group: &DLedgerHandle) -> Result<Membership, RequestError> {
 
 /// DLEDGER_STATUS (20101).
 pub(crate) fn get_status(
-    broker: &Arc<BrokerServices>,
+    broker: &Arc<BrokerContext>,
     _request: &RemotingCommand,
 ) -> RequestHandlerResult {
     ok_json(&group(broker)?.report())
@@ -63,7 +63,7 @@ pub(crate) fn get_status(
 
 /// DLEDGER_TRANSFER_LEADERSHIP (20102). The response is sent when the transfer has started.
 pub(crate) fn transfer_leadership(
-    broker: &Arc<BrokerServices>,
+    broker: &Arc<BrokerContext>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let group = group(broker)?;
@@ -82,7 +82,7 @@ pub(crate) fn transfer_leadership(
 /// DLEDGER_ADD_MEMBER (20103). The response is sent when the change is in the leader's log, before
 /// it is committed.
 pub(crate) fn add_member(
-    broker: &Arc<BrokerServices>,
+    broker: &Arc<BrokerContext>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let group = group(broker)?;
@@ -101,7 +101,7 @@ pub(crate) fn add_member(
 /// DLEDGER_REMOVE_MEMBER (20104). The response is sent when the change is in the leader's log,
 /// before it is committed.
 pub(crate) fn remove_member(
-    broker: &Arc<BrokerServices>,
+    broker: &Arc<BrokerContext>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let group = group(broker)?;

@@ -13,7 +13,7 @@ use protocol::{RemotingCommand, response_code};
 
 use super::attributes;
 use super::handler::{
-    ExtFieldAccess, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, page,
+    ExtFieldGetters, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, page,
 };
 use super::topics::{confirm_deletion, delete_topics};
 use crate::authorization::Authorizer;

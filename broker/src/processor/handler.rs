@@ -39,7 +39,7 @@ pub(crate) fn body<T: serde::de::DeserializeOwned>(
 
 /// Access to ext fields by name. A missing field is an error only when it is read as required; a
 /// number that does not parse always is.
-pub(crate) trait ExtFieldAccess {
+pub(crate) trait ExtFieldGetters {
     fn text(&self, name: &str) -> Result<&str, RequestError>;
     fn text_or_blank(&self, name: &str) -> &str;
     fn number<T: FromStr>(&self, name: &str) -> Result<T, RequestError>;
@@ -48,7 +48,7 @@ pub(crate) trait ExtFieldAccess {
     fn flag(&self, name: &str) -> bool;
 }
 
-impl ExtFieldAccess for RemotingCommand {
+impl ExtFieldGetters for RemotingCommand {
     fn text(&self, name: &str) -> Result<&str, RequestError> {
         match self.ext(name) {
             Some(value) if !value.trim().is_empty() => Ok(value),

@@ -11,7 +11,7 @@ use protocol::lite::{self, LiteGroupAttributes};
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{RequestError, RequestHandlerResult, ok, ok_json};
-use crate::pop::lite_lag::{LiteGroupLag, bound_parent, first_unacknowledged};
+use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent, first_unacknowledged};
 use crate::pop::pop_request::topic_of;
 
 /// Subscriptions in a response to GET_LITE_CLIENT_INFO, if the request has no limit.
@@ -141,7 +141,7 @@ pub(crate) fn get_lite_group_info(
 }
 
 fn lag_in_all(broker: &BrokerState, group: &str, top_k: usize) -> GetLiteGroupInfoResponseBody {
-    let lag = LiteGroupLag::of(broker, group, top_k).unwrap_or_default();
+    let lag = LiteConsumerGroupLag::of(broker, group, top_k).unwrap_or_default();
     GetLiteGroupInfoResponseBody {
         earliest_unconsumed_timestamp: lag.earliest_ms().unwrap_or(-1),
         total_lag_count: lag.messages,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use broker_core::BrokerState;
 use protocol::RemotingCommand;
 
-use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok, ok_json};
+use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, ok, ok_json};
 use super::topics::{confirm_deletion, delete_topics};
 
 /// VIEW_BROKER_STATS_DATA (315).

@@ -42,11 +42,11 @@ use ::config::broker::BrokerConfig;
 use broker_core::BrokerState;
 use broker_core::ack::PendingSendAck;
 use broker_core::metadata::topic::{Topic, TopicTable};
-use broker_core::quota::ConnectionQuotaSlots;
+use broker_core::quota::ConnectionQuotaPermits;
 use broker_core::state::MetadataAckLevel;
 use bytes::BytesMut;
 use memory::{LARGE_BYTES, MemoryBudget, MemoryReservation};
-use protocol::command::ReplyTarget;
+use protocol::command::ResponseCorrelation;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::Connection;
 use remoting::server::{RemotingRequestView, RemotingService};
@@ -55,7 +55,7 @@ use self::handler::{RequestError, RequestHandlerResult};
 pub use self::routes::{NOT_SERVED, SERVED_DIRECTLY, served};
 use self::routes::{RequestCodeHandler, RequestDispatchEntry};
 use crate::authorization::{Authorizer, PRINCIPAL_ADDRESS, Principal};
-use crate::context::BrokerServices;
+use crate::context::BrokerContext;
 use crate::forward::{FLAG_FORWARDED, RequestForwarder, check_target};
 use crate::pull::quotas;
 use crate::pull::subscription;
@@ -104,14 +104,14 @@ pub struct ConnectionState {
     needs_log_write: bool,
     /// The sender of the last request, if access control is on.
     principal: Option<Principal>,
-    quota_slots: ConnectionQuotaSlots,
+    quota_slots: ConnectionQuotaPermits,
     forwarder: RequestForwarder,
 }
 
 /// One listening port of the broker.
 pub struct RequestDispatcher {
     /// The broker behind it.
-    pub(crate) services: Arc<BrokerServices>,
+    pub(crate) services: Arc<BrokerContext>,
     /// Decides who may send which request, if access control is on.
     pub(crate) authorizer: Option<Authorizer>,
     /// Whether this is the port whose number is two below the main one. It serves everything except
@@ -302,7 +302,7 @@ const EXT_FIELD_BYTES: usize = 128;
 const BACKPRESSURE_PAUSE: Duration = Duration::from_millis(5);
 
 fn dispatch(
-    context: &Arc<BrokerServices>,
+    context: &Arc<BrokerContext>,
     connection: &Arc<Connection>,
     principal: &Principal,
     request: &RemotingRequestView<'_>,
@@ -377,7 +377,7 @@ fn dispatch(
     }
 }
 
-fn reply_to(request: &impl ReplyTarget, response: RequestHandlerResult) -> RemotingCommand {
+fn reply_to(request: &impl ResponseCorrelation, response: RequestHandlerResult) -> RemotingCommand {
     response
         .unwrap_or_else(RemotingCommand::from)
         .reply_to(request)

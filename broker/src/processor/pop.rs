@@ -17,11 +17,11 @@ use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{MAX_BATCH, PopBatchId};
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{PopQueueId, PopTopicKind};
-use broker_core::quota::ConnectionQuotaSlots;
+use broker_core::quota::ConnectionQuotaPermits;
 use bytes::{Bytes, BytesMut};
 use config::broker::BrokerConfig;
 use protocol::body::BatchAckMessageRequestBody;
-use protocol::command::DetachedReplyTarget;
+use protocol::command::OwnedResponseCorrelation;
 use protocol::header::{
     AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
     NotificationRequestHeader, NotificationResponseHeader, PeekMessageRequestHeader,
@@ -38,7 +38,7 @@ use super::deferred::{self, DeferredRequestContext};
 use super::handler::{RequestError, RequestHandlerResult};
 use super::{BACKPRESSURE_PAUSE, ConnectionState, MIN_REQUEST_WEIGHT};
 use crate::authorization::{Authorized, Principal};
-use crate::pop::consume_request::PopRequestScope;
+use crate::pop::consume_request::ConsumePermissionCheck;
 use crate::pop::leases::{self, InvisibleTime, PoppedMessageId};
 use crate::pop::pop_request::{
     self, PopOptions, handle, job, on_master, revive_queue_id, topic_of,
@@ -176,13 +176,13 @@ fn check(
     principal: &Principal,
     header: &PopMessageRequestHeader,
     lite_client_id: Option<&str>,
-    (connection_id, quota_slots): (u64, &ConnectionQuotaSlots),
+    (connection_id, quota_slots): (u64, &ConnectionQuotaPermits),
 ) -> Result<(ValidatedPopRequest, Duration), RequestError> {
     let (group, topic) = (&header.consumer_group, &header.topic);
     let code = lite_client_id.map_or(request_code::POP_MESSAGE, |_| {
         request_code::POP_LITE_MESSAGE
     });
-    let request = principal.authorize(PopRequestScope::new(code, group, topic))?;
+    let request = principal.authorize(ConsumePermissionCheck::new(code, group, topic))?;
     let now = broker.node.clock.now_ms();
     let is_late = header.born_time > 0
         && header.born_time.saturating_add(header.poll_time) < now.saturating_sub(TOO_LATE_MS);
@@ -248,7 +248,7 @@ fn pop_response(
     broker: &BrokerState,
     job: &ValidatedPopRequest,
     popped: PopResult,
-    reply: &DetachedReplyTarget,
+    reply: &OwnedResponseCorrelation,
 ) -> Bytes {
     let (mut starts, mut offsets, mut counts) = (String::new(), String::new(), String::new());
     for part in &popped.batches {
@@ -358,13 +358,18 @@ fn under_original_topic(
 }
 
 /// An authorized group and topic whose leases are changed, and the lite topic that has them.
-type AuthorizedLeaseScope = (Authorized<PopRequestScope<'static>>, Option<String>);
+type AuthorizedPopLeaseTarget = (Authorized<ConsumePermissionCheck<'static>>, Option<String>);
 
 /// A request that changes leases.
 enum PopLeaseOperation {
-    Acknowledge(Vec<(AuthorizedLeaseScope, Vec<PoppedMessageId>)>),
+    Acknowledge(Vec<(AuthorizedPopLeaseTarget, Vec<PoppedMessageId>)>),
     /// With the new invisible time, and the revive queue of the handle.
-    Extend(AuthorizedLeaseScope, PoppedMessageId, InvisibleTime, i32),
+    Extend(
+        AuthorizedPopLeaseTarget,
+        PoppedMessageId,
+        InvisibleTime,
+        i32,
+    ),
 }
 
 /// Changes of leases that were not stored yet, and the responses that wait for that.
@@ -517,7 +522,7 @@ fn read_work(
         .original(&group, &stored)
         .unwrap_or(&stored)
         .to_owned();
-    let owner = principal.authorize(PopRequestScope::new(code, group, original))?;
+    let owner = principal.authorize(ConsumePermissionCheck::new(code, group, original))?;
     on_master(broker)?;
     let lite_topic = lite_topic.filter(|name| !name.is_empty());
     if lite_topic.is_some() {
@@ -582,7 +587,7 @@ fn check_place(
 fn batch(
     principal: &Principal,
     body: &[u8],
-) -> Result<Vec<(AuthorizedLeaseScope, Vec<PoppedMessageId>)>, RequestError> {
+) -> Result<Vec<(AuthorizedPopLeaseTarget, Vec<PoppedMessageId>)>, RequestError> {
     let body: BatchAckMessageRequestBody = json::from_slice(body).map_err(|error| {
         RequestError::system_error(format!("the acknowledgements cannot be read: {error}"))
     })?;
@@ -616,11 +621,14 @@ fn batch(
             offset: batch.start_offset.saturating_add(at as i64),
         };
         let code = request_code::BATCH_ACK_MESSAGE;
-        let owner =
-            principal.authorize(PopRequestScope::new(code, ack.consumer_group, ack.topic))?;
+        let owner = principal.authorize(ConsumePermissionCheck::new(
+            code,
+            ack.consumer_group,
+            ack.topic,
+        ))?;
         let set = (0..bits.len().saturating_mul(8).min(MAX_BITS)).filter(is_set);
         let messages: Vec<_> = set.map(message).collect();
-        bytes += size_of::<AuthorizedLeaseScope>() + size_of_val(&*messages);
+        bytes += size_of::<AuthorizedPopLeaseTarget>() + size_of_val(&*messages);
         if bytes > MAX_BATCH_ACK_BYTES {
             let remark = "too many acknowledgements in one request";
             return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
@@ -645,7 +653,7 @@ impl PopLeaseOperation {
     fn execute(
         &self,
         broker: &BrokerState,
-        reply: &DetachedReplyTarget,
+        reply: &OwnedResponseCorrelation,
         writer: &mut PopLeaseRecordWriter,
     ) -> SendAckPayload {
         match self {
@@ -686,7 +694,7 @@ pub(crate) fn peek_message(
     let header: PeekMessageRequestHeader = request.header()?;
     let (group, topic) = (&*header.consumer_group, &*header.topic);
     let config = broker.node.config();
-    let request = principal.authorize(PopRequestScope::new(request.code, group, topic))?;
+    let request = principal.authorize(ConsumePermissionCheck::new(request.code, group, topic))?;
     let mut job = job(broker, &config, &request, header.queue_id, None)?;
     job.max_count = usize::try_from(header.max_msg_nums).unwrap_or(0);
     let (found, rest) = pop::peek(broker, &job);
@@ -716,7 +724,7 @@ pub(super) async fn notification(
     let order = header.order.unwrap_or(false);
     let attempt = order.then(|| header.attempt_id.as_deref().unwrap_or_default().into());
     let config = broker.node.config();
-    let request = principal.authorize(PopRequestScope::new(code, group, topic))?;
+    let request = principal.authorize(ConsumePermissionCheck::new(code, group, topic))?;
     let mut job = job(&broker, &config, &request, header.queue_id, attempt)?;
     if let (Some(kind), Some(expression)) = (&header.exp_type, &header.exp) {
         pop_request::set_filter(&broker, &config, &mut job, (kind, expression))?;

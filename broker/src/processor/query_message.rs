@@ -10,9 +10,9 @@ use protocol::message::{MessageRecordView, property};
 use protocol::{CustomHeaderError, RemotingCommand, response_code};
 use store::QueryMessageResult;
 
-use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, invalid};
+use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, invalid};
 use crate::authorization::Principal;
-use crate::pull::tag_search::{MAX_UNITS, TagSearch};
+use crate::pull::tag_search::{MAX_UNITS, MessageQueryByTag};
 
 /// Ext field that marks a query by unique key.
 const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";
@@ -45,7 +45,7 @@ pub(crate) fn query_message(
     let is_tag = request.text_or_blank("indexType") == "T"
         && request.ext_bool(UNIQUE_KEY_QUERY) != Some(true);
     let mut found = if is_tag {
-        let search = TagSearch {
+        let search = MessageQueryByTag {
             topic,
             tag: key,
             max_count,

@@ -16,7 +16,7 @@ use protocol::message::MessageId;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{Connection, InvokeError};
 
-use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult};
+use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult};
 use super::reset_offset::VERSION_WITH_RESET;
 use crate::authorization::{Authorizer, Principal};
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use admin::AdminClient;
 use broker_core::BrokerState;
 use broker_core::metadata::topic::perm;
-use broker_core::quota::ConnectionQuotaSlots;
+use broker_core::quota::ConnectionQuotaPermits;
 use protocol::header::{
     ReplyMessageRequestHeader, SendMessageRequestHeader, SendMessageRequestHeaderV2,
     SendMessageResponseHeader,
@@ -27,7 +27,7 @@ use super::handler::{RequestError, RequestHandlerResult};
 use crate::authorization::Principal;
 use crate::forward::{FORWARD_TIMEOUT, FORWARDED, forwarded_request};
 use crate::send::put::{AppendedMessage, MessageAppender, ProducerSendRequest, PutMessageBuffers};
-use crate::send::quotas::SendPacing;
+use crate::send::quotas::SendThrottleMode;
 
 /// Upstream's patience with the producer.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -274,8 +274,8 @@ fn store(
         batch: false,
         uses_max_reconsume_times: false,
         in_flight_bytes: 0,
-        quota_slots: &ConnectionQuotaSlots::default(),
-        pacing: SendPacing::DelayedResponse,
+        quota_slots: &ConnectionQuotaPermits::default(),
+        pacing: SendThrottleMode::DelayedResponse,
     };
     let appender = MessageAppender {
         broker,

@@ -16,7 +16,7 @@ use protocol::json::{self, JsonQueueKeyStyle};
 use protocol::{CustomHeaderError, LanguageCode, RemotingCommand, request_code, response_code};
 use store::{BoundaryType, ReadError};
 
-use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult};
+use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult};
 use crate::pop::leases;
 use crate::pull;
 

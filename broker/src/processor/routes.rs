@@ -23,7 +23,7 @@ use super::{
     unread, users,
 };
 use crate::authorization::Principal;
-use crate::context::BrokerServices;
+use crate::context::BrokerContext;
 use crate::forward::ForwardPolicy;
 use crate::replication::ha::{metadata_sync, peer};
 
@@ -53,7 +53,7 @@ pub(super) enum RequestCodeHandler {
     Subscribing(fn(&Arc<BrokerState>, u64, &Principal, &RemotingCommand) -> RequestHandlerResult),
     /// Like `Blocking`, for functions that need more of the broker than its state, for example the
     /// Raft group.
-    Commanding(fn(&Arc<BrokerServices>, &RemotingCommand) -> RequestHandlerResult),
+    Commanding(fn(&Arc<BrokerContext>, &RemotingCommand) -> RequestHandlerResult),
     /// Asks a client first.
     Relay(fn(Arc<BrokerState>, Principal, RemotingCommand) -> RequestHandlerFuture),
 }
@@ -121,7 +121,7 @@ impl RequestDispatchEntry {
 
     const fn commanding(
         code: i32,
-        serve: fn(&Arc<BrokerServices>, &RemotingCommand) -> RequestHandlerResult,
+        serve: fn(&Arc<BrokerContext>, &RemotingCommand) -> RequestHandlerResult,
     ) -> Self {
         Self::new(code, RequestCodeHandler::Commanding(serve))
     }
@@ -809,7 +809,7 @@ mod tests {
             let settings = crate::BrokerSettings::new(config).unwrap();
             let running = crate::Broker::start(settings).await.unwrap();
             let dispatcher = Arc::new(RequestDispatcher {
-                services: Arc::new(BrokerServices {
+                services: Arc::new(BrokerContext {
                     state: Arc::clone(&running.state),
                     dledger: std::sync::OnceLock::new(),
                 }),

@@ -11,7 +11,7 @@ use protocol::body::KVTable;
 use protocol::{RemotingCommand, VERSION};
 
 use super::handler::{RequestHandlerResult, ok_json};
-use crate::context::BrokerServices;
+use crate::context::BrokerContext;
 
 /// Name of the version in [`VERSION`], as tools print it.
 const VERSION_DESC: &str = "V4_9_8";
@@ -48,7 +48,7 @@ const ZEROS: [&str; 15] = [
 const NO_TRANSIENT_POOL: &str = "2147483647";
 
 pub(crate) fn get_broker_runtime_info(
-    context: &Arc<BrokerServices>,
+    context: &Arc<BrokerContext>,
     _request: &RemotingCommand,
 ) -> RequestHandlerResult {
     ok_json(&KVTable {
@@ -56,7 +56,7 @@ pub(crate) fn get_broker_runtime_info(
     })
 }
 
-fn table(context: &BrokerServices) -> BTreeMap<String, String> {
+fn table(context: &BrokerContext) -> BTreeMap<String, String> {
     let broker = &context.state;
     let mut table = BTreeMap::new();
     let mut put = |key: &str, value: String| {

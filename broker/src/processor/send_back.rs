@@ -5,7 +5,7 @@ use std::sync::Arc;
 use broker_core::BrokerState;
 use protocol::RemotingCommand;
 
-use super::handler::{ExtFieldAccess, RequestHandlerResult, ok};
+use super::handler::{ExtFieldGetters, RequestHandlerResult, ok};
 use crate::authorization::Principal;
 use crate::pop::send_back::{SendBackRequest, send_back};
 

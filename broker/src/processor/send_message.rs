@@ -25,7 +25,7 @@ use crate::send::put::{
     AppendedMessage, MessageAppender, ProducerSendRequest, ResolvedTopic,
     TransactionOrRecallHandle, wait_for_new_topic,
 };
-use crate::send::quotas::{SendPacing, SendRejection};
+use crate::send::quotas::{SendRefusedOrThrottled, SendThrottleMode};
 
 /// First client version whose `maxReconsumeTimes` is used (V3_4_9).
 const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
@@ -54,7 +54,7 @@ pub(super) fn send(
     };
     let mut logical_queue = None;
     let stored = SendHeader::parse(&request.header)
-        .map_err(|error| SendRejection::Refused(RequestError::from(error)))
+        .map_err(|error| SendRefusedOrThrottled::Refused(RequestError::from(error)))
         .and_then(|mut header| {
             if table.has_static_topics() {
                 logical_queue = translate_send(&table, request, &mut header)?;
@@ -68,11 +68,11 @@ pub(super) fn send(
                 in_flight_bytes: connection.in_flight(),
                 quota_slots: &local.quota_slots,
                 pacing: if connection.is_resumed() {
-                    SendPacing::Resumed
+                    SendThrottleMode::Resumed
                 } else if request.header.is_oneway() {
-                    SendPacing::Oneway
+                    SendThrottleMode::Oneway
                 } else {
-                    SendPacing::Deferred
+                    SendThrottleMode::Deferred
                 },
             })?;
             putter.put(&mut local.scratch, &sent)
@@ -88,8 +88,8 @@ pub(super) fn send(
             }
         }
         // Settings and topics are not kept, because they may change during the wait.
-        Err(SendRejection::Deferred(delay)) => return connection.defer_request(delay),
-        Err(SendRejection::Refused(refused)) => {
+        Err(SendRefusedOrThrottled::Deferred(delay)) => return connection.defer_request(delay),
+        Err(SendRefusedOrThrottled::Refused(refused)) => {
             if refused.is_not_master
                 && broker.node.elects_master()
                 && !broker.clients.forwarding.is_last_master()

@@ -16,7 +16,7 @@ use protocol::{RemotingCommand, response_code};
 
 use super::attributes;
 use super::handler::{
-    ExtFieldAccess, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, ok_keyed, page,
+    ExtFieldGetters, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, ok_keyed, page,
 };
 use super::users::check_quota_change;
 use crate::placement;

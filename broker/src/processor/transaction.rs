@@ -13,7 +13,7 @@ use remoting::Connection;
 use remoting::server::RemotingRequestView;
 
 use super::deferred::{self, DeferredRequestContext};
-use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok};
+use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, ok};
 use super::{ConnectionState, busy};
 use crate::append::half_message::TransactionDecision;
 use crate::authorization::{Authorized, Principal};

@@ -13,7 +13,7 @@ use protocol::{RemotingCommand, lite};
 
 use super::handler::{RequestError, RequestHandlerResult, ok_json};
 use crate::group_topics::{ConsumerGroupTopics, popped_topic};
-use crate::pop::lite_lag::{LiteGroupLag, unclaimed_messages};
+use crate::pop::lite_lag::{LiteConsumerGroupLag, unclaimed_messages};
 
 /// Opens the queues of all topics, so it may block.
 pub(crate) fn get_unread_messages(
@@ -43,14 +43,14 @@ pub(crate) fn get_unread_messages(
     })
 }
 
-type TopicsByGroup = BTreeMap<String, BTreeSet<String>>;
+type TopicsByConsumerGroup = BTreeMap<String, BTreeSet<String>>;
 
 /// The topics that each consumer group reads, also retry topics in which it has no offset yet.
 /// Groups of tools and brokers read nothing that anybody waits for.
-fn topics_by_group(broker: &BrokerState) -> TopicsByGroup {
+fn topics_by_group(broker: &BrokerState) -> TopicsByConsumerGroup {
     let mut groups = BTreeSet::from_iter(broker.metadata.groups.names());
     groups.extend(broker.clients.consumers.all().into_keys());
-    let mut reading = TopicsByGroup::new();
+    let mut reading = TopicsByConsumerGroup::new();
     for group in groups {
         let topics = ConsumerGroupTopics::of(broker, &group).all();
         reading.insert(group, topics);
@@ -77,7 +77,7 @@ fn topics_by_group(broker: &BrokerState) -> TopicsByGroup {
     reading
 }
 
-fn by_groups(broker: &BrokerState, reading: &TopicsByGroup) -> Vec<UnreadByGroup> {
+fn by_groups(broker: &BrokerState, reading: &TopicsByConsumerGroup) -> Vec<UnreadByGroup> {
     let mut unread = Vec::new();
     for (group, topics) in reading {
         let members = broker.clients.consumers.group(group);
@@ -91,7 +91,7 @@ fn by_groups(broker: &BrokerState, reading: &TopicsByGroup) -> Vec<UnreadByGroup
         };
         let topics = topics.iter();
         let topics = topics.filter_map(|topic| broker.metadata.topics.get(topic));
-        let lite = LiteGroupLag::of(broker, group, 0).map(|lag| lag.messages);
+        let lite = LiteConsumerGroupLag::of(broker, group, 0).map(|lag| lag.messages);
         let messages = topics
             .map(|topic| unread_of(broker, group, &topic))
             .chain(lite)
@@ -120,7 +120,7 @@ fn unread_of(broker: &BrokerState, group: &str, topic: &Topic) -> i64 {
 
 /// Topics with messages that nobody reads, without those that all former readers have read. In a
 /// compacted topic, they are a state that later consumers need.
-fn read_by_nobody(broker: &BrokerState, reading: &TopicsByGroup) -> BTreeMap<String, i64> {
+fn read_by_nobody(broker: &BrokerState, reading: &TopicsByConsumerGroup) -> BTreeMap<String, i64> {
     let read: BTreeSet<&String> = reading.values().flatten().collect();
     let (topics, mut unread) = (&broker.metadata.topics, BTreeMap::new());
     for topic in topics.table().iter() {

@@ -16,7 +16,7 @@ use protocol::{RemotingCommand, RemotingHeaderView, frame, json, request_code, r
 use remoting::signature::{ACCESS_KEY, RequestSignatureFields};
 use remoting::{ClientConfig, RemotingClient};
 
-use super::handler::{ExtFieldAccess as _, RequestError, RequestHandlerResult, body, ok, ok_json};
+use super::handler::{ExtFieldGetters as _, RequestError, RequestHandlerResult, body, ok, ok_json};
 use crate::authorization::{PRINCIPAL_ADDRESS, PRINCIPAL_USER};
 use crate::replication::ha::{metadata_sync, peer};
 

@@ -42,7 +42,7 @@ const COLD_PAUSE: Duration = Duration::from_secs(1);
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(20);
 
 /// What a pull has got by waiting for room.
-struct PullResponsePermit {
+struct PullResponseMemoryPermit {
     turn: LargeResponsePermit,
     memory: MemoryReservation,
 }
@@ -81,13 +81,13 @@ fn digits(opaque: i32, offsets: [i64; 3]) -> usize {
 /// A response whose records are copied to their place before its header is known. The room in front
 /// of them is as long as a header like the last one would be, if the pull gets all messages that it
 /// asks for. That is nearly always right.
-struct PullResponseDraft<'o> {
+struct PullResponseFrameWriter<'o> {
     out: &'o mut BytesMut,
     frame_start: usize,
     records_start: usize,
 }
 
-impl<'o> PullResponseDraft<'o> {
+impl<'o> PullResponseFrameWriter<'o> {
     fn begin(out: &'o mut BytesMut, job: &ValidatedPullRequest) -> Self {
         let (min, max) = (job.queue.min_offset(), job.queue.max_offset());
         let next = job.offset.saturating_add(job.max_count.into()).min(max);
@@ -285,7 +285,7 @@ fn wait_for_room(
             let _permit = permit.ok()?;
             let turn = connection.response_turn().await?;
             let memory = broker.node.memory.responses.reserve(bytes).await;
-            Some(PullResponsePermit { turn, memory })
+            Some(PullResponseMemoryPermit { turn, memory })
         };
         if let Ok(Some(room)) = tokio::time::timeout(MAX_MEMORY_WAIT, room).await {
             job.max_bytes = job.max_bytes.min(bytes);
@@ -335,7 +335,7 @@ fn read_from_disk(
     connection: &Arc<Connection>,
     job: ValidatedPullRequest,
     has_waited: bool,
-    room: Option<PullResponsePermit>,
+    room: Option<PullResponseMemoryPermit>,
 ) {
     let busy = RemotingCommand::error(
         response_code::SYSTEM_BUSY,
@@ -354,7 +354,7 @@ fn read_from_disk(
             return wait_for_room(&reader, &waiting, job, bytes);
         }
         let mut out = BytesMut::new();
-        let draft = PullResponseDraft::begin(&mut out, &job);
+        let draft = PullResponseFrameWriter::begin(&mut out, &job);
         let begun = Instant::now();
         let request = store_request(&reader, &job);
         let mut result = reader.store.get_message_cold(&request, draft.out);
@@ -404,7 +404,7 @@ fn run(
     // A consumer that has started after the reset is at its target already.
     if let Some(target) = reset.filter(|target| *target != job.request().offset) {
         let (min_offset, max_offset) = (job.queue.min_offset(), job.queue.max_offset());
-        PullResponseDraft::begin(out, &job).finish(&response(
+        PullResponseFrameWriter::begin(out, &job).finish(&response(
             &job,
             response_code::PULL_OFFSET_MOVED,
             "OFFSET_RESET",
@@ -413,7 +413,7 @@ fn run(
         ));
         return PullAttemptOutcome::Answered;
     }
-    let draft = PullResponseDraft::begin(out, &job);
+    let draft = PullResponseFrameWriter::begin(out, &job);
     let result = match broker
         .store
         .get_message(&store_request(broker, &job), draft.out)
@@ -587,8 +587,8 @@ fn answer(
     connection: &Arc<Connection>,
     job: ValidatedPullRequest,
     result: &GetMessageResult,
-    draft: PullResponseDraft<'_>,
-    room: Option<PullResponsePermit>,
+    draft: PullResponseFrameWriter<'_>,
+    room: Option<PullResponseMemoryPermit>,
 ) {
     let (bytes, pool) = (draft.records_len(), &broker.node.memory.responses);
     let needs_no_room = if pool.is_under_pressure() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::longpolling::ValidatedPullRequest;
-use broker_core::quota::{ConnectionQuotaSlots, MAX_DELAY};
+use broker_core::quota::{ConnectionQuotaPermits, MAX_DELAY};
 use bytes::BytesMut;
 use protocol::quota::QuotaKind;
 use remoting::Connection;
@@ -17,7 +17,7 @@ use crate::request_error::RequestError;
 /// not held back again, so that each queue gets its turn.
 pub(crate) fn serve_pull(
     broker: &Arc<BrokerState>,
-    (connection, slots): (&Arc<Connection>, &ConnectionQuotaSlots),
+    (connection, slots): (&Arc<Connection>, &ConnectionQuotaPermits),
     principal: &Principal,
     mut job: ValidatedPullRequest,
     out: &mut BytesMut,

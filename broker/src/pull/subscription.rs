@@ -17,7 +17,7 @@ use remoting::Connection;
 use remoting::server::RemotingRequestView;
 
 use crate::append::static_topics::physical_queue;
-use crate::authorization::{AccessControlled, AclResources, Principal, consumed};
+use crate::authorization::{AccessControlledRequest, AclResources, Principal, consumed};
 use crate::request_error::{RequestError, forbidden, no_memory_for_poll};
 
 /// Bits of a pull's `sysFlag`.
@@ -44,7 +44,7 @@ struct PullRequest<'a> {
     header: PullHeader<'a>,
 }
 
-impl AccessControlled for PullRequest<'_> {
+impl AccessControlledRequest for PullRequest<'_> {
     fn code(&self) -> i32 {
         self.code
     }

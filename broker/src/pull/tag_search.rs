@@ -19,7 +19,7 @@ pub(crate) const MAX_UNITS: i64 = 10_000_000;
 /// Limit of the bytes of one search's records, as for keys. The first record may be longer.
 const MAX_BYTES: usize = 8 << 20;
 
-pub(crate) struct TagSearch<'a> {
+pub(crate) struct MessageQueryByTag<'a> {
     pub(crate) topic: &'a str,
     pub(crate) tag: &'a str,
     pub(crate) max_count: usize,
@@ -36,7 +36,7 @@ struct TagSearchCursor {
     end_phy_offset: i64,
 }
 
-impl TagSearch<'_> {
+impl MessageQueryByTag<'_> {
     /// The records, newest first; `None` if none was found within [`MAX_UNITS`] entries, and there
     /// are more. Blocks.
     pub(crate) fn run(&self, store: &MessageStore) -> Result<Option<Vec<Bytes>>, ReadError> {

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::service::{NextStep, Service, ServiceSignal};
+use broker_core::service::{NextServiceStep, Service, ServiceSignal};
 use broker_core::stored_message::copy_of;
 use protocol::message::MessageRecordView;
 use runtime::sync::Mutex;
@@ -70,13 +70,13 @@ struct DeletableCommitLogRange {
 
 /// How much deletions gain while the disk is short of space.
 #[derive(Debug, Default)]
-struct CompactionSpaceGain {
+struct CompactionLowYieldBackoff {
     deletable_bytes: u64,
     copied_bytes: u64,
     pause_until: Option<Duration>,
 }
 
-impl CompactionSpaceGain {
+impl CompactionLowYieldBackoff {
     /// Notes that so many bytes can be deleted after so many were copied. If that was more than
     /// three quarters of a whole log, there is a pause.
     fn note(&mut self, deletable: u64, copied: u64, log: u64, now: Duration) {
@@ -110,7 +110,7 @@ pub(crate) struct CompactionService {
     signal: Arc<ServiceSignal>,
     /// Bytes that were copied since the start.
     copied_bytes: AtomicU64,
-    gain: Mutex<CompactionSpaceGain>,
+    low_yield_backoff: Mutex<CompactionLowYieldBackoff>,
 }
 
 struct CompactionWorker(Arc<CompactionService>);
@@ -120,12 +120,12 @@ impl Service for CompactionWorker {
         &self.0.signal
     }
 
-    fn step(&mut self) -> NextStep {
+    fn step(&mut self) -> NextServiceStep {
         self.0.step();
         // A slave's wait for its master may have consumed the wake-up.
         match self.0.progress.lock().expiring_log_end {
-            Some(_) => NextStep::Again,
-            None => NextStep::Idle,
+            Some(_) => NextServiceStep::Again,
+            None => NextServiceStep::Idle,
         }
     }
 }
@@ -137,7 +137,7 @@ impl CompactionService {
             progress: Mutex::default(),
             signal: Arc::default(),
             copied_bytes: AtomicU64::new(0),
-            gain: Mutex::default(),
+            low_yield_backoff: Mutex::default(),
         }
     }
 
@@ -203,7 +203,7 @@ impl CompactionService {
         let log = store.confirm_offset().saturating_sub(begin);
         let copied = self.copied_bytes.load(Ordering::Relaxed);
         let is_roomy = store.stats().commit_log_disk_ratio < LOW_DISK_USAGE;
-        if !is_roomy && self.gain.lock().pauses(node.clock.monotonic()) {
+        if !is_roomy && self.low_yield_backoff.lock().pauses(node.clock.monotonic()) {
             return Err(CompactionError::Full);
         }
         let mut end_phy_offset = if is_roomy {
@@ -223,7 +223,9 @@ impl CompactionService {
             let copied = self.copied_bytes.load(Ordering::Relaxed) - copied;
             let deletable = end_phy_offset.saturating_sub(begin);
             let now = node.clock.monotonic();
-            self.gain.lock().note(deletable, copied, log, now);
+            self.low_yield_backoff
+                .lock()
+                .note(deletable, copied, log, now);
         }
         // The newer records must be on disk before the older ones go.
         if store.wait_flushed(store.confirm_offset(), SYNC_TIMEOUT) {
@@ -415,7 +417,7 @@ mod tests {
     #[test]
     fn a_log_that_only_copies_itself_pauses() {
         const SECOND: Duration = Duration::from_secs(1);
-        let mut gain = CompactionSpaceGain::default();
+        let mut gain = CompactionLowYieldBackoff::default();
         for _ in 0..4 {
             gain.note(25, 10, 100, SECOND);
         }

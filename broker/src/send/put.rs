@@ -17,7 +17,7 @@ use broker_core::metadata::topic::{
     AutoCreateTopicParams, MAX_TOPIC_BYTES, SCHEDULE_TOPIC, TRANS_HALF_TOPIC, Topic, TopicTable,
     perm,
 };
-use broker_core::quota::ConnectionQuotaSlots;
+use broker_core::quota::ConnectionQuotaPermits;
 use broker_core::state::MetadataAckLevel;
 use config::broker::BrokerConfig;
 use protocol::body::SubscriptionGroupConfig;
@@ -31,7 +31,7 @@ use protocol::send::SendHeader;
 use smallvec::{SmallVec, smallvec};
 use store::{AppendResult, DiskReservePriority, PutError, PutMessage, TIMER_TOPIC, TagsCode};
 
-use super::quotas::{self, SendPacing, SendRejection};
+use super::quotas::{self, SendRefusedOrThrottled, SendThrottleMode};
 use crate::append::delivery_time::{
     DeliveryTimeLimits, RecallHandle, TIMER_PROPERTIES, out_ms, set_target,
 };
@@ -43,7 +43,7 @@ use crate::append::properties::{
     strip_broker_properties, tags_code, was_half_message,
 };
 use crate::authorization::{
-    AccessControlled, AclResources, Authorized, names_of, published, wanting,
+    AccessControlledRequest, AclResources, Authorized, names_of, published, wanting,
 };
 use crate::forward::is_serving_master;
 use crate::request_error::RequestError;
@@ -72,11 +72,11 @@ pub(crate) struct ProducerSendRequest<'a> {
     /// Bytes of this connection's requests that are not answered yet.
     pub(crate) in_flight_bytes: usize,
     /// Those of this connection.
-    pub(crate) quota_slots: &'a ConnectionQuotaSlots,
-    pub(crate) pacing: SendPacing,
+    pub(crate) quota_slots: &'a ConnectionQuotaPermits,
+    pub(crate) pacing: SendThrottleMode,
 }
 
-impl AccessControlled for ProducerSendRequest<'_> {
+impl AccessControlledRequest for ProducerSendRequest<'_> {
     fn code(&self) -> i32 {
         self.code
     }
@@ -97,7 +97,7 @@ pub(crate) struct AppendedMessage<'a> {
     pub(crate) code: i32,
     /// With which the producer decides on the message later.
     pub(crate) handle: Option<TransactionOrRecallHandle>,
-    /// How long a quota delays the response, with [`SendPacing::DelayedResponse`].
+    /// How long a quota delays the response, with [`SendThrottleMode::DelayedResponse`].
     pub(crate) quota_delay: Duration,
 }
 
@@ -176,7 +176,7 @@ impl<'a> MessageAppender<'a> {
         &self,
         scratch: &mut PutMessageBuffers,
         sent: &Authorized<ProducerSendRequest<'_>>,
-    ) -> Result<AppendedMessage<'a>, SendRejection> {
+    ) -> Result<AppendedMessage<'a>, SendRefusedOrThrottled> {
         let (topic, queue_id) = self.check(scratch, sent)?;
         let delay = quotas::admit_send(self.broker, sent, &topic)?;
         let mut stored = if sent.batch {

@@ -17,8 +17,8 @@ use crate::request_error::RequestError;
 
 /// How the caller slows down a send that is over a quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SendPacing {
-    /// It waits, and repeats the send as [`SendPacing::Resumed`].
+pub(crate) enum SendThrottleMode {
+    /// It waits, and repeats the send as [`SendThrottleMode::Resumed`].
     Deferred,
     /// The same for a send that cannot be refused, because nobody would learn of it.
     Oneway,
@@ -32,13 +32,13 @@ pub(crate) enum SendPacing {
 
 /// Why a message was not appended.
 #[derive(Debug)]
-pub(crate) enum SendRejection {
+pub(crate) enum SendRefusedOrThrottled {
     Refused(RequestError),
-    /// It is charged, and has to wait this long; see [`SendPacing::Deferred`].
+    /// It is charged, and has to wait this long; see [`SendThrottleMode::Deferred`].
     Deferred(Duration),
 }
 
-impl From<RequestError> for SendRejection {
+impl From<RequestError> for SendRefusedOrThrottled {
     fn from(refusal: RequestError) -> Self {
         Self::Refused(refusal)
     }
@@ -50,12 +50,12 @@ pub(super) fn admit_send(
     broker: &BrokerState,
     sent: &Authorized<ProducerSendRequest<'_>>,
     topic: &Topic,
-) -> Result<Duration, SendRejection> {
+) -> Result<Duration, SendRefusedOrThrottled> {
     let quotas = topic.quotas(sent.principal().quota());
-    if quotas.is_empty() || sent.pacing == SendPacing::Resumed {
+    if quotas.is_empty() || sent.pacing == SendThrottleMode::Resumed {
         return Ok(Duration::ZERO);
     }
-    if sent.pacing != SendPacing::Oneway {
+    if sent.pacing != SendThrottleMode::Oneway {
         let admitted = quotas.admit_connection(sent.quota_slots);
         admitted.map_err(RequestError::from)?;
     }
@@ -66,17 +66,17 @@ pub(super) fn admit_send(
     };
     let bytes = sent.body.len() + sent.header.properties.raw().len();
     let max_delay = match sent.pacing {
-        SendPacing::Oneway | SendPacing::RestOfBatch => Duration::MAX,
+        SendThrottleMode::Oneway | SendThrottleMode::RestOfBatch => Duration::MAX,
         _ => MAX_DELAY,
     };
     let now = || broker.node.clock.monotonic();
     let delay = quotas.admit_send((messages as u64, bytes as u64), max_delay, now);
     let delay = delay.map_err(RequestError::from)?;
     match sent.pacing {
-        SendPacing::Deferred | SendPacing::Oneway if !delay.is_zero() => {
-            Err(SendRejection::Deferred(delay))
+        SendThrottleMode::Deferred | SendThrottleMode::Oneway if !delay.is_zero() => {
+            Err(SendRefusedOrThrottled::Deferred(delay))
         }
-        SendPacing::DelayedResponse => Ok(delay),
+        SendThrottleMode::DelayedResponse => Ok(delay),
         _ => Ok(Duration::ZERO),
     }
 }

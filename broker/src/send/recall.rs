@@ -12,8 +12,8 @@ use smallvec::smallvec;
 use store::TIMER_DEL_UNIQKEY;
 
 use crate::append::delivery_time::{DeliveryTimeLimits, RecallHandle};
-use crate::append::inner::{InnerMessage, put_message};
-use crate::authorization::{AccessControlled, AclResources, Authorized, published};
+use crate::append::inner::{BrokerProducedMessage, put_message};
+use crate::authorization::{AccessControlledRequest, AclResources, Authorized, published};
 use crate::blocking::run_blocking;
 use crate::forward::{forward, master_of};
 use crate::request_error::RequestError;
@@ -30,7 +30,7 @@ pub(crate) struct RecallRequest {
     pub(crate) is_forwarded: bool,
 }
 
-impl AccessControlled for RecallRequest {
+impl AccessControlledRequest for RecallRequest {
     fn code(&self) -> i32 {
         request_code::RECALL_MESSAGE
     }
@@ -148,7 +148,7 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
     let epoch = broker.acks.epoch();
     let stored = put_message(
         broker,
-        &InnerMessage {
+        &BrokerProducedMessage {
             topic: &known,
             queue_id: 0,
             flag: 0,

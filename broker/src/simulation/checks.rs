@@ -3,7 +3,7 @@
 use broker_core::BrokerState;
 use broker_core::metadata::topic::{TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC};
 use protocol::message::MessageRecordView;
-use store::{MessageStore, StoreStep};
+use store::{MessageStore, StoreBackgroundStep};
 
 use super::history::History;
 use super::lite::{is_subscribed, subscriptions};
@@ -148,7 +148,7 @@ impl History {
         self.announce("end the faults");
         self.master_volume.set_used_percent(0);
         self.slave_volume.set_used_percent(0);
-        self.step_master(BackgroundStep::Store(StoreStep::Clean));
+        self.step_master(BackgroundStep::Store(StoreBackgroundStep::Clean));
         self.topics.extend(TOPICS.map(|topic| (topic, MAX_QUEUES)));
         self.create_missing();
         self.finish_expiry();
@@ -189,7 +189,7 @@ impl History {
             BackgroundStep::Timers,
             BackgroundStep::Transactions,
             BackgroundStep::Leases,
-            BackgroundStep::Store(StoreStep::Flush),
+            BackgroundStep::Store(StoreBackgroundStep::Flush),
             BackgroundStep::StateLog,
         ] {
             while self.step_master(step) {}
@@ -279,7 +279,7 @@ impl History {
             round += 1;
         }
         self.master_volume.set_used_percent(0);
-        self.step_master(BackgroundStep::Store(StoreStep::Clean));
+        self.step_master(BackgroundStep::Store(StoreBackgroundStep::Clean));
         self.catch_up();
         let keeps_file = |history: &Self| {
             let slave = history.slave.as_ref();

@@ -8,7 +8,7 @@ use config::broker::{BrokerRole, FlushDiskType};
 use fastrand::Rng;
 use harness::Volume;
 use protocol::{RemotingCommand, response_code};
-use store::{MessageStore, StoreStep};
+use store::{MessageStore, StoreBackgroundStep};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
@@ -360,12 +360,12 @@ impl History {
     fn background_work(&mut self) {
         use BackgroundStep::*;
         let step = self.choose(&[
-            Store(StoreStep::RequestedFlush),
-            Store(StoreStep::RequestedFlush),
-            Store(StoreStep::Flush),
-            Store(StoreStep::Dispatch),
-            Store(StoreStep::SyncQueues),
-            Store(StoreStep::Clean),
+            Store(StoreBackgroundStep::RequestedFlush),
+            Store(StoreBackgroundStep::RequestedFlush),
+            Store(StoreBackgroundStep::Flush),
+            Store(StoreBackgroundStep::Dispatch),
+            Store(StoreBackgroundStep::SyncQueues),
+            Store(StoreBackgroundStep::Clean),
             StateLog,
             StateLog,
             Export,

@@ -12,21 +12,21 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::node::BrokerLifecyclePhase;
 use broker_core::node::store_config::store_config;
-use broker_core::service::NextStep;
+use broker_core::service::NextServiceStep;
 use config::broker::{BrokerRole, FlushDiskType};
 use config::key::Redacted;
 use futures::FutureExt as _;
 use harness::Volume;
 use protocol::RemotingCommand;
 use remoting::TlsContext;
-use store::{Clock, MessageStore, StoreConfig, StoreStep};
+use store::{Clock, MessageStore, StoreBackgroundStep, StoreConfig};
 use tokio::runtime::Runtime;
 
 use super::connection::{ResponseFuture, SimulatedConnection};
 use super::link::SharedLink;
 use super::machine::SimulatedTime;
 use crate::background::BackgroundServices;
-use crate::context::BrokerServices;
+use crate::context::BrokerContext;
 use crate::processor::RequestDispatcher;
 use crate::retention::lite_expiry::LiteTopicExpiryScanner;
 use crate::{BrokerConfig, BrokerSettings, broker, state_log};
@@ -113,7 +113,7 @@ impl Clock for SimulatedClock {
         if !is_done()
             && let Some(store) = self.store.get().and_then(Weak::upgrade)
         {
-            store.step(StoreStep::RequestedFlush);
+            store.step(StoreBackgroundStep::RequestedFlush);
         }
         if !is_done() {
             self.link.transfer(u64::MAX);
@@ -124,7 +124,7 @@ impl Clock for SimulatedClock {
 /// A piece of the work of a broker's threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BackgroundStep {
-    Store(StoreStep),
+    Store(StoreBackgroundStep),
     StateLog,
     /// Asks for Apache's JSON files to be written.
     Export,
@@ -199,7 +199,7 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
     // The store's threads run while the rest of the broker starts.
     let min = store.min_phy_offset();
     store.delete_expired_now();
-    store.step(StoreStep::Clean);
+    store.step(StoreBackgroundStep::Clean);
     assert_eq!(
         store.min_phy_offset(),
         min,
@@ -236,7 +236,7 @@ impl SimulatedBroker {
         broker::start_background_services(&state, &services, &ha).unwrap();
         state.node.enter(BrokerLifecyclePhase::Running);
         let connection = SimulatedConnection::open(RequestDispatcher {
-            services: Arc::new(BrokerServices {
+            services: Arc::new(BrokerContext {
                 state: Arc::clone(&state),
                 dledger: OnceLock::new(),
             }),
@@ -271,10 +271,10 @@ impl SimulatedBroker {
             BackgroundStep::Leases => next = services.master.pop_revive.step(),
         }
         assert!(
-            !matches!(next, Some(NextStep::Retry(_))),
+            !matches!(next, Some(NextServiceStep::Retry(_))),
             "{step:?} has failed"
         );
-        next == Some(NextStep::Again)
+        next == Some(NextServiceStep::Again)
     }
 
     /// Saves everything, as before an orderly stop.

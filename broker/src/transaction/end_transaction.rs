@@ -8,7 +8,7 @@ use protocol::{request_code, response_code};
 
 use crate::append::group_commit::DurabilityTarget;
 use crate::append::half_message::{HalfMessage, TransactionDecision};
-use crate::authorization::{AccessControlled, AclResources, Authorized, published};
+use crate::authorization::{AccessControlledRequest, AclResources, Authorized, published};
 use crate::request_error::RequestError;
 use crate::send::put::MessageAppender;
 
@@ -26,7 +26,7 @@ pub(crate) struct EndTransactionRequest {
     pub(crate) decision: TransactionDecision,
 }
 
-impl AccessControlled for EndTransactionRequest {
+impl AccessControlledRequest for EndTransactionRequest {
     fn code(&self) -> i32 {
         request_code::END_TRANSACTION
     }

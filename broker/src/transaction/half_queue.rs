@@ -21,14 +21,14 @@ use store::{AppendResult, PutError};
 use super::op_queue::logged_state;
 use crate::append::half_message::{HalfMessage, TransactionDecision, op_properties};
 use crate::append::inner::{
-    InnerMessage, append_inner, copy_of, of_broker, own_topic, system_topic,
+    BrokerProducedMessage, append_inner, copy_of, of_broker, own_topic, system_topic,
 };
 use crate::append::properties::scan;
 use crate::request_error::RequestError;
 use crate::send::put::{MAX_PROPERTIES_BYTES, MessageAppender};
 
 /// A commit or rollback that was appended but is not written yet.
-pub(crate) struct UnwrittenTransactionEnd {
+pub(crate) struct PendingEndTransactionWrite {
     pub(crate) end_phy_offset: u64,
     /// What the response waits for.
     pub(crate) level: SendAckLevel,
@@ -42,7 +42,7 @@ impl MessageAppender<'_> {
         half: &HalfMessage<'_>,
         decision: TransactionDecision,
         may_block: bool,
-    ) -> Result<Option<UnwrittenTransactionEnd>, RequestError> {
+    ) -> Result<Option<PendingEndTransactionWrite>, RequestError> {
         let table = &self.broker.half_messages;
         let end = || self.broker.store.max_offset(TRANS_HALF_TOPIC, 0);
         let outcome = match table.finish(half.offset, end()) {
@@ -92,7 +92,7 @@ impl MessageAppender<'_> {
         &self,
         half: &HalfMessage<'_>,
         decision: TransactionDecision,
-    ) -> Result<UnwrittenTransactionEnd, RequestError> {
+    ) -> Result<PendingEndTransactionWrite, RequestError> {
         let broker = self.broker;
         let record = &half.record;
         let op_topic =
@@ -100,7 +100,7 @@ impl MessageAppender<'_> {
         let ops = TransactionOpMessages::new(half, HalfMessageState::Finished, 0);
         let properties = String::from_utf8_lossy(record.properties);
         let seen = scan(properties.as_bytes());
-        let mut messages: SmallVec<[InnerMessage<'_>; 4]> = SmallVec::new();
+        let mut messages: SmallVec<[BrokerProducedMessage<'_>; 4]> = SmallVec::new();
         let real_topic = match decision {
             TransactionDecision::Commit => {
                 let topic = self.table.get(half.real_topic);
@@ -110,7 +110,7 @@ impl MessageAppender<'_> {
             TransactionDecision::Rollback | TransactionDecision::Unknown => None,
         };
         if let Some(topic) = real_topic {
-            messages.push(InnerMessage {
+            messages.push(BrokerProducedMessage {
                 queue_id: topic.queue_now(half.queue_id),
                 sys_flag: record.sys_flag & !sys_flag::TRANSACTION_MASK
                     | sys_flag::TRANSACTION_COMMIT,
@@ -131,7 +131,7 @@ impl MessageAppender<'_> {
     /// The response waits until the decision is as durable as a normal message. It also waits for a
     /// slave that is missing: for END_TRANSACTION, SLAVE_NOT_AVAILABLE means that the broker is not
     /// the master.
-    fn ended(&self, no_wait: bool, end_phy_offset: u64) -> UnwrittenTransactionEnd {
+    fn ended(&self, no_wait: bool, end_phy_offset: u64) -> PendingEndTransactionWrite {
         let is_referenced = true;
         let level =
             match (self.broker).send_ack_level(self.config, no_wait, is_referenced, end_phy_offset)
@@ -140,7 +140,7 @@ impl MessageAppender<'_> {
                 (SendAckLevel::Flushed, _) => SendAckLevel::FlushedReplicated,
                 _ => SendAckLevel::Replicated,
             };
-        UnwrittenTransactionEnd {
+        PendingEndTransactionWrite {
             end_phy_offset,
             level,
         }
@@ -334,11 +334,11 @@ impl TransactionOpMessages {
 
     fn push<'a>(
         &'a self,
-        messages: &mut impl Extend<InnerMessage<'a>>,
+        messages: &mut impl Extend<BrokerProducedMessage<'a>>,
         broker: &BrokerState,
         topic: &'a Topic,
     ) {
-        messages.extend(self.bodies.iter().map(|body| InnerMessage {
+        messages.extend(self.bodies.iter().map(|body| BrokerProducedMessage {
             properties: &self.properties,
             ..of_broker(broker, topic, body.as_bytes())
         }));

@@ -20,10 +20,10 @@ use broker_core::BrokerState;
 use broker_core::client::ClientSession;
 use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
-use broker_core::service::{NextStep, Service, ServiceSignal};
+use broker_core::service::{NextServiceStep, Service, ServiceSignal};
 use broker_core::transaction::{
-    FinishHalfMessageOutcome, HalfMessageTableLoader, HalfQueueOffsets, TransactionOffsets,
-    TransactionQueueEnds,
+    FinishHalfMessageOutcome, HalfAndOpConsumerOffsets, HalfMessageOffsetAndOrigin,
+    HalfMessageTableLoader, TransactionQueueMaxOffsets,
 };
 use bytes::Bytes;
 use protocol::header::CheckTransactionStateRequestHeader;
@@ -122,7 +122,7 @@ impl Service for TransactionCheckWorker {
         self.service.state.half_messages.signal()
     }
 
-    fn step(&mut self) -> NextStep {
+    fn step(&mut self) -> NextServiceStep {
         match &self.destination {
             DueMessageDestination::OwnLog => self.service.step(&mut self.state),
             DueMessageDestination::OtherMasters(others) => self
@@ -161,12 +161,12 @@ impl TransactionCheckService {
         self.state.half_messages.signal().is_stopped()
     }
 
-    fn step(&self, work: &mut TransactionCheckWorkerState) -> NextStep {
+    fn step(&self, work: &mut TransactionCheckWorkerState) -> NextServiceStep {
         let clock = &self.state.node.clock;
         let table = &self.state.half_messages;
         if !self.state.state_log.is_writer() {
             // A slave may have handed the open transactions to another master.
-            return NextStep::Retry(RETRY_AFTER);
+            return NextServiceStep::Retry(RETRY_AFTER);
         }
         if !table.is_loaded() {
             work.immune.clear();
@@ -177,7 +177,7 @@ impl TransactionCheckService {
                 .state
                 .wait_written(store.appended_offset(), acks.epoch());
             if !is_complete || !self.take_over_from_rocksdb() || !self.read_queues() {
-                return NextStep::Retry(RETRY_AFTER);
+                return NextServiceStep::Retry(RETRY_AFTER);
             }
         }
         let interval = self.state.node.config().transaction_check_interval;
@@ -195,7 +195,7 @@ impl TransactionCheckService {
         }
         self.advance();
         let rest = (work.last_check_at + interval).saturating_sub(clock.monotonic());
-        NextStep::After(rest.min(ADVANCE_INTERVAL))
+        NextServiceStep::After(rest.min(ADVANCE_INTERVAL))
     }
 
     /// Reads the states of the half messages from the two queues. Returns false if that was
@@ -217,7 +217,7 @@ impl TransactionCheckService {
                 .min(max)
                 .max(min)
         };
-        let begin = TransactionOffsets {
+        let begin = HalfAndOpConsumerOffsets {
             half: committed(TRANS_HALF_TOPIC),
             op: committed(TRANS_OP_HALF_TOPIC),
         };
@@ -342,7 +342,7 @@ impl TransactionCheckService {
     fn open_half_message(&self, offset: i64, end: i64) -> Option<Bytes> {
         let bytes = self.half_message_at(offset).ok()?;
         if bytes.is_none() {
-            let gone = HalfQueueOffsets {
+            let gone = HalfMessageOffsetAndOrigin {
                 queue_offset: offset,
                 origin_offset: offset,
             };
@@ -370,13 +370,14 @@ impl TransactionCheckService {
     /// Commits new offsets of half queue and op queue, if there are any.
     fn advance(&self) {
         let store = &self.state.store;
-        let ends = TransactionQueueEnds {
+        let ends = TransactionQueueMaxOffsets {
             op_queue: store.max_offset(TRANS_OP_HALF_TOPIC, 0),
             half_queue: store.max_offset(TRANS_HALF_TOPIC, 0),
             commit_log: store.appended_offset(),
         };
         let safe = store.flushed_offset().min(store.confirm_offset());
-        if let Some(TransactionOffsets { half, op }) = self.state.half_messages.advance(ends, safe)
+        if let Some(HalfAndOpConsumerOffsets { half, op }) =
+            self.state.half_messages.advance(ends, safe)
         {
             let offsets = &self.state.metadata.offsets;
             offsets.commit(GROUP, TRANS_HALF_TOPIC, 0, half);

@@ -90,7 +90,7 @@ pub(crate) struct ConsumeQueueStore {
     unwritten_units: AtomicUsize,
     /// Units that point to this position or beyond are obsolete. They are removed when their queue
     /// is loaded.
-    log_end: AtomicU64,
+    obsolete_from_phy_offset: AtomicU64,
     /// The least content that queues must have which are not loaded yet.
     expected_ranges: Mutex<ExpectedQueueOffsetRanges>,
     delay_levels_ms: Vec<i64>,
@@ -183,7 +183,7 @@ impl ConsumeQueueStore {
             }),
             dirty: Mutex::new(Vec::new()),
             unwritten_units: AtomicUsize::new(0),
-            log_end: AtomicU64::new(u64::MAX),
+            obsolete_from_phy_offset: AtomicU64::new(u64::MAX),
             expected_ranges: Mutex::new(ExpectedQueueOffsetRanges::new()),
             delay_levels_ms,
             on_load: OnceLock::new(),
@@ -191,8 +191,9 @@ impl ConsumeQueueStore {
         })
     }
 
-    pub(crate) fn set_log_end(&self, position: u64) {
-        self.log_end.store(position, Ordering::Release);
+    pub(crate) fn set_obsolete_from(&self, position: u64) {
+        self.obsolete_from_phy_offset
+            .store(position, Ordering::Release);
     }
 
     pub(crate) fn unwritten_units(&self) -> usize {

@@ -134,7 +134,7 @@ pub fn queue(bytes: &[u8]) {
     });
     let Ok(queues) = queues else { return };
     let log_end = 20 * units[0].size as u64;
-    queues.set_log_end(log_end);
+    queues.set_obsolete_from(log_end);
     let Ok(Some(queue)) = queues.find("t", 0) else {
         return;
     };

@@ -71,7 +71,7 @@ pub use put::{
     AppendResult, AppendedRecord, DiskReservePriority, DispatchedMessage, PutMessage, TagsCode,
 };
 pub use recovery::checkpoint::{boot_id, is_same_boot};
-pub use store::background::StoreStep;
+pub use store::background::StoreBackgroundStep;
 pub use store::compaction::{CompactionScan, NewestRecordOfKey};
 pub use store::get::{
     GetMessageRequest, GetMessageResult, GetMessageStatus, MessageFilter, NonBlockingGetOutcome,
@@ -84,7 +84,7 @@ pub use store::{
 };
 pub use sync::waiters::WatermarkWaiters;
 pub use timer::{
-    ClockRollbacks, TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM,
-    TIMER_TOPIC, TimerCheckpoint, TimerHandOver, TimerIndex, TimerIndexEntry, TimerProgress,
-    TimerProgressFiles, TimerRecordKind, UpstreamTimerFiles, synced_timer_progress, timer_dir,
+    ApacheTimerWheelFiles, ClockRollbacks, TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES,
+    TIMER_ROLLED_FROM, TIMER_TOPIC, TimerCheckpoint, TimerHandOver, TimerIndex, TimerIndexEntry,
+    TimerProgress, TimerProgressFiles, TimerRecordKind, synced_timer_progress, timer_dir,
 };

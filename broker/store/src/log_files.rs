@@ -21,7 +21,7 @@ use crate::commit_log::segment::{CommitLogSegments, common_size, file_name, numb
 use crate::error::StoreError;
 use crate::fs::disk::{RealDisk, read_full_at, write_all_at};
 use crate::recovery::checkpoint::{RecoveryOffsets, RecoveryOffsetsReadResult};
-use crate::recovery::flush_mark::FlushMarkState;
+use crate::recovery::flush_mark::SavedFlushState;
 
 const READ_ATTEMPTS: usize = 20;
 const READ_RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -150,7 +150,7 @@ impl ReadOnlyCommitLog {
     fn synced(&self) -> Result<u64, StoreError> {
         // A broker may be writing these files. Wait until they belong together.
         for _ in 0..READ_ATTEMPTS {
-            let noted = FlushMarkState::read(&self.root)?.map(|noted| noted.flushed_offset);
+            let noted = SavedFlushState::read(&self.root)?.map(|noted| noted.flushed_offset);
             match RecoveryOffsets::read(&self.root)? {
                 RecoveryOffsetsReadResult::Valid(own) => {
                     let synced = noted.unwrap_or(own.dispatch_synced);

@@ -244,7 +244,7 @@ pub(crate) fn recover(
     if log.last_end() == 0 {
         let end_phy_offset = log.min_offset();
         queues.clear()?;
-        queues.set_log_end(end_phy_offset);
+        queues.set_obsolete_from(end_phy_offset);
         return Ok(StoreRecoveryResult {
             end_phy_offset,
             confirm_offset: end_phy_offset,
@@ -279,7 +279,7 @@ pub(crate) fn recover(
     };
     let mut expected = match own {
         Some(_) => queue_table::read(&config.root.join(QUEUE_TABLE)),
-        None => queue_table::ConsumeQueueTableSnapshot::default(),
+        None => queue_table::QueueAndIndexManifest::default(),
     };
     if let Some(index) = index
         && index.lost_files(&expected.index_files, min)
@@ -340,7 +340,7 @@ pub(crate) fn recover(
         last = Some((position, record.store_timestamp));
         // Units that point to this record or beyond are obsolete, because these records are being
         // read again.
-        queues.set_log_end(position);
+        queues.set_obsolete_from(position);
         if record::enters_queue(record.sys_flag) {
             dispatch_to_queues(queues, record, config)?;
             light_queues::dispatch(queues, record, config)?;
@@ -356,7 +356,7 @@ pub(crate) fn recover(
         None => end,
     };
     let confirm = end_phy_offset.min(committed).max(min);
-    queues.set_log_end(confirm);
+    queues.set_obsolete_from(confirm);
     if config.raft_log.is_some() && own.is_none() {
         queues.truncate_to(confirm)?;
     }

@@ -60,14 +60,14 @@ use crate::put::{
     AppendResult, AppendedRecord, DiskReservePriority, DispatchedMessage, PutMessage, TagsCode,
 };
 use crate::recovery::checkpoint::{RecoveryOffsets, StoreCheckpointFiles, boot_id, is_same_boot};
-use crate::recovery::flush_mark::FlushMarkFile;
+use crate::recovery::flush_mark::FlushStateFile;
 use crate::recovery::{self, QUEUE_TABLE};
 use crate::store::cold_read::ColdReadBufferPool;
-use crate::store::compaction::CompactionWatchedQueue;
+use crate::store::compaction::QueueUnderCompaction;
 use crate::store::dynamic_config::DynamicStoreConfig;
 use crate::store::encoder::{CommitLogRecordFields, EncodedRecord};
 use crate::sync::combining_lock::CombiningLock;
-use crate::sync::signal::{WakeRequest, WakeSignal};
+use crate::sync::signal::{PendingWakeupFlag, WakeSignal};
 
 /// Interval in which [`MessageStore::wait_flushed`] asks for a sync.
 const FLUSH_REQUEST_INTERVAL: Duration = Duration::from_millis(10);
@@ -258,7 +258,7 @@ pub struct MessageStore {
     pub(crate) ring: CommitLogTailRing,
     pub(crate) append: Mutex<CommitLogAppendState>,
     /// Locked after `append`.
-    pub(crate) compaction_watch: Mutex<Option<CompactionWatchedQueue>>,
+    pub(crate) compaction_watch: Mutex<Option<QueueUnderCompaction>>,
     writer: CombiningLock<CommitLogWriterState>,
     appended_offset: AtomicU64,
     written_offset: AtomicU64,
@@ -282,7 +282,7 @@ pub struct MessageStore {
     zeroing_from: AtomicU64,
     zeroing_lock: Mutex<()>,
     preallocated_offset: AtomicU64,
-    flush_wanted: WakeRequest,
+    flush_wanted: PendingWakeupFlag,
     flush_done: (Mutex<()>, Condvar),
     /// Locked while the log is synced, from reading `written_offset` until `flushed_offset` is
     /// raised. The log must not be cut meanwhile.
@@ -290,7 +290,7 @@ pub struct MessageStore {
     /// Locked while the log is given a new start. Background threads lock it from choosing a
     /// segment until they have created or deleted it. Lock it before all others.
     reset_lock: ReentrantMutex<()>,
-    flush_mark: FlushMarkFile,
+    flush_mark: FlushStateFile,
     /// Up to this position, the log was written by an earlier process on the same boot. Unsynced
     /// data below it must be written again before it is synced ([`crate::recovery::flush_mark`]).
     previous_process_end: AtomicU64,
@@ -427,7 +427,7 @@ impl MessageStore {
             zeroing_from: AtomicU64::new(u64::MAX),
             zeroing_lock: Mutex::new(()),
             preallocated_offset: AtomicU64::new(end),
-            flush_wanted: WakeRequest::new(),
+            flush_wanted: PendingWakeupFlag::new(),
             flush_done: (Mutex::new(()), Condvar::new()),
             flush_lock: Mutex::new(()),
             reset_lock: ReentrantMutex::new(()),

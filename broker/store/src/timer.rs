@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 
 pub use checkpoint::TimerCheckpoint;
 pub use progress::{ClockRollbacks, TimerProgress, TimerProgressFiles, synced_timer_progress};
-pub use upstream::{TimerExportParams as TimerHandOver, UpstreamTimerFiles};
+pub use upstream::{ApacheTimerWheelFiles, TimerWheelExportParams as TimerHandOver};
 
 use crate::commit_log::record::{StoredRecord, i32_at, i64_at, java_hash};
 use crate::commit_log::segment::{file_name, numbered_files};

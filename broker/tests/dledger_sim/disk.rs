@@ -6,7 +6,8 @@ use std::io;
 use std::rc::Rc;
 
 use broker_raft::entry::{
-    HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog, RaftLogBase,
+    HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
+    RaftLogCompactionPoint,
 };
 
 /// Segment size of the simulated log. It is small, so that there are many segments and compaction
@@ -17,7 +18,7 @@ const HEADER: usize = 25;
 /// The disk and the page cache of one machine.
 #[derive(Debug, Default)]
 pub(crate) struct SimDisk {
-    pub(crate) base: RaftLogBase,
+    pub(crate) base: RaftLogCompactionPoint,
     /// Frames from `base.index + 1` on, including those that are not entries yet.
     pub(crate) frames: Vec<(RaftEntryDescriptor, Vec<u8>)>,
     /// Index of the last entry that the member knows.
@@ -125,7 +126,7 @@ impl SimDisk {
         let drop = (first.index - 1 - self.base.index) as usize;
         let term = self.frames[drop - 1].0.term;
         self.frames.drain(..drop);
-        self.base = RaftLogBase {
+        self.base = RaftLogCompactionPoint {
             index: first.index - 1,
             term,
             phy_offset: first.phy_offset,
@@ -178,7 +179,7 @@ impl SimLog {
 }
 
 impl RaftEntryLog for SimLog {
-    fn base(&self) -> RaftLogBase {
+    fn base(&self) -> RaftLogCompactionPoint {
         self.0.borrow().base
     }
 
@@ -286,7 +287,7 @@ impl RaftEntryLog for SimLog {
         Ok(())
     }
 
-    fn reset(&mut self, base: RaftLogBase) -> io::Result<()> {
+    fn reset(&mut self, base: RaftLogCompactionPoint) -> io::Result<()> {
         self.working()?;
         let mut disk = self.0.borrow_mut();
         disk.frames.clear();

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use broker_raft::entry::{
     HardState, HardStateStore, Membership, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
-    RaftLogBase,
+    RaftLogCompactionPoint,
 };
 use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{RaftMember, RaftRole, RaftSettings};
@@ -25,8 +25,8 @@ impl InMemoryLog {
 }
 
 impl RaftEntryLog for InMemoryLog {
-    fn base(&self) -> RaftLogBase {
-        RaftLogBase::default()
+    fn base(&self) -> RaftLogCompactionPoint {
+        RaftLogCompactionPoint::default()
     }
 
     fn last_index(&self) -> u64 {
@@ -93,7 +93,7 @@ impl RaftEntryLog for InMemoryLog {
         Ok(())
     }
 
-    fn reset(&mut self, _: RaftLogBase) -> std::io::Result<()> {
+    fn reset(&mut self, _: RaftLogCompactionPoint) -> std::io::Result<()> {
         self.0.clear();
         Ok(())
     }

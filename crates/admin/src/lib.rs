@@ -50,7 +50,7 @@ pub use self::error::{AdminError, Result, UnresponsiveBrokers};
 pub use self::lite::{LiteLagSummary, merge_lite_lag};
 pub use self::message::{MAX_CONTENT, MessageExt, MessageKeyKind, MessageQuery, track_type};
 pub use self::names::*;
-pub use self::offset::{OffsetResetRow, OffsetResetTarget, QueueOffsetReset};
+pub use self::offset::{OffsetResetPreviewRow, OffsetResetTarget, QueueOffsetResetResult};
 pub use self::produce::{SendResult, publish_queues, send_to, unique_id};
 pub use self::progress::{BrokerConsumeProgress, ConsumerGroupSummary, QueueProgressRow};
 pub use self::roles::{ReplicaRoleInfo, apply_dledger_status, combine};
@@ -59,5 +59,5 @@ pub use self::search::{
     MessageSearch, MessageSearchCriteria, MessageSearchResults, SearchEndReason, SearchLimits,
 };
 pub use self::topic::{OrderConfUpdate, TopicChangeReport, attribute_changes, attribute_patch};
-pub use self::topic_patch::{TopicChange, TopicPatch};
+pub use self::topic_patch::{BrokerTopicConfigDiff, TopicPatch};
 pub use self::users::SignInOutcome;

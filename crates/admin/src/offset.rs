@@ -26,7 +26,7 @@ pub enum OffsetResetTarget {
 /// What a reset would do to one queue.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct OffsetResetRow {
+pub struct OffsetResetPreviewRow {
     /// The name of the broker group.
     pub broker: String,
     /// The number of the queue on its broker.
@@ -41,7 +41,7 @@ pub struct OffsetResetRow {
     pub repeated: i64,
 }
 
-impl OffsetResetRow {
+impl OffsetResetPreviewRow {
     /// `oldest` is the offset of the oldest stored message.
     fn new(queue: MessageQueue, oldest: i64, current: Option<i64>, new: i64) -> Self {
         let change = new - current.unwrap_or(oldest).max(oldest);
@@ -58,7 +58,7 @@ impl OffsetResetRow {
 
 /// What a reset has done to one queue.
 #[derive(Debug)]
-pub struct QueueOffsetReset {
+pub struct QueueOffsetResetResult {
     /// Topic, broker and number of the queue.
     pub queue: MessageQueue,
     /// The group's offset now.
@@ -75,7 +75,7 @@ impl AdminClient {
         group: &str,
         topic: &str,
         target: OffsetResetTarget,
-    ) -> Result<Vec<OffsetResetRow>> {
+    ) -> Result<Vec<OffsetResetPreviewRow>> {
         let queues = route_queues(route, topic, |data| data.read_queue_nums);
         try_join_all(queues.into_iter().map(|(queue, address)| async move {
             let new = self.target_offset(&address, &queue, target).await?;
@@ -83,7 +83,12 @@ impl AdminClient {
                 .consumer_offset(&address, group, topic, queue.queue_id)
                 .await?;
             let oldest = self.min_offset(&address, topic, queue.queue_id).await?;
-            Ok(OffsetResetRow::new(queue, oldest.min(new), current, new))
+            Ok(OffsetResetPreviewRow::new(
+                queue,
+                oldest.min(new),
+                current,
+                new,
+            ))
         }))
         .await
     }
@@ -97,13 +102,13 @@ impl AdminClient {
         topic: &str,
         target: OffsetResetTarget,
         force: bool,
-    ) -> BTreeMap<String, Result<Vec<QueueOffsetReset>>> {
+    ) -> BTreeMap<String, Result<Vec<QueueOffsetResetResult>>> {
         let timestamp = match target {
             OffsetResetTarget::Start => 0,
             OffsetResetTarget::End => -1,
             OffsetResetTarget::Time(ms) => ms,
         };
-        let by_broker = |(queue, offset)| QueueOffsetReset {
+        let by_broker = |(queue, offset)| QueueOffsetResetResult {
             queue,
             offset,
             offline_reset: None,
@@ -133,7 +138,7 @@ impl AdminClient {
         topic: &str,
         target: OffsetResetTarget,
         force: bool,
-    ) -> Result<Vec<QueueOffsetReset>> {
+    ) -> Result<Vec<QueueOffsetResetResult>> {
         let mut queues = self
             .consume_stats(broker, group, None)
             .await?
@@ -157,7 +162,7 @@ impl AdminClient {
                 self.update_consumer_offset(broker, group, topic, queue.queue_id, offset)
                     .await?;
             }
-            done.push(QueueOffsetReset {
+            done.push(QueueOffsetResetResult {
                 queue,
                 offset,
                 offline_reset: Some((before, wanted)),
@@ -365,8 +370,9 @@ mod tests {
 
     #[test]
     fn a_reset_shows_what_is_skipped_and_repeated() {
-        let rows = [Some(4), Some(12), None, Some(1)]
-            .map(|current| OffsetResetRow::new(MessageQueue::new("T", "a", 0), 3, current, 10));
+        let rows = [Some(4), Some(12), None, Some(1)].map(|current| {
+            OffsetResetPreviewRow::new(MessageQueue::new("T", "a", 0), 3, current, 10)
+        });
         assert_eq!(
             rows.map(|row| (row.skipped, row.repeated)),
             [(6, 0), (0, 2), (7, 0), (7, 0)]

@@ -7,7 +7,7 @@ use protocol::body::{MessageQueue, PERM_INHERIT, PERM_WRITE, TopicConfig, TopicR
 use protocol::constants::{AUTO_CREATE_TOPIC_KEY_TOPIC, MASTER_ID};
 use protocol::header::{SendMessageRequestHeader, SendMessageResponseHeader};
 use protocol::message::java_string_hash;
-use protocol::placement::OrderQueues;
+use protocol::placement::OrderTopicQueueCounts;
 use protocol::{RemotingCommand, request_code, response_code};
 
 use super::{AdminClient, AdminError, Result};
@@ -138,7 +138,7 @@ impl AdminClient {
         &self,
         queues: &[(MessageQueue, String)],
         is_placed: fn(&TopicConfig) -> bool,
-    ) -> Result<Option<OrderQueues>> {
+    ) -> Result<Option<OrderTopicQueueCounts>> {
         Ok(self.collect_order_queues(queues, is_placed).await?.0)
     }
 
@@ -147,7 +147,7 @@ impl AdminClient {
         &self,
         queues: &[(MessageQueue, String)],
         is_placed: fn(&TopicConfig) -> bool,
-    ) -> Result<(Option<OrderQueues>, Option<AdminError>)> {
+    ) -> Result<(Option<OrderTopicQueueCounts>, Option<AdminError>)> {
         let masters = queues.chunk_by(|a, b| a.1 == b.1).map(async |of_master| {
             let (queue, address) = &of_master[0];
             let config = self.topic_config(address, &queue.topic).await?;
@@ -159,7 +159,7 @@ impl AdminClient {
             match response {
                 Ok((group, Some(config))) if is_placed(&config) => {
                     // The list follows a change of the topic only after a moment.
-                    let mut list = OrderQueues::of(&config).unwrap_or_default();
+                    let mut list = OrderTopicQueueCounts::of(&config).unwrap_or_default();
                     list.set(group, config.writable_queues());
                     lists.push((group, Some(list)));
                 }
@@ -171,7 +171,7 @@ impl AdminClient {
             return Err(error);
         }
         // The masters arrive at the same list with their next round.
-        let mut all = OrderQueues::default();
+        let mut all = OrderTopicQueueCounts::default();
         all.merge(&lists, &[]);
         Ok(((!lists.is_empty()).then_some(all), failure))
     }

@@ -30,7 +30,7 @@ pub struct TopicPatch {
 
 /// What a [`TopicPatch`] does on one broker.
 #[derive(Clone, Debug)]
-pub struct TopicChange {
+pub struct BrokerTopicConfigDiff {
     /// The broker's address.
     pub address: String,
     /// `None` if the topic is created.
@@ -55,7 +55,7 @@ impl TopicPatch {
         before: Option<TopicConfig>,
         template: &TopicConfig,
         has_order_conf: bool,
-    ) -> TopicChange {
+    ) -> BrokerTopicConfigDiff {
         let mut after = before.as_ref().unwrap_or(template).clone();
         after.write_queue_nums = self.write_queues.unwrap_or(after.write_queue_nums);
         after.read_queue_nums = match (self.read_queues, &before) {
@@ -69,7 +69,7 @@ impl TopicPatch {
         }
         after.order |= self.order || has_order_conf;
         after.attributes.extend(self.attributes.clone());
-        TopicChange {
+        BrokerTopicConfigDiff {
             address: address.to_owned(),
             writes_order_conf: after.order
                 && (self.order || self.write_queues.is_some() || before.is_none()),
@@ -79,7 +79,7 @@ impl TopicPatch {
     }
 }
 
-impl TopicChange {
+impl BrokerTopicConfigDiff {
     /// Why consumers could no longer read some messages after this change, if so.
     pub fn hiding_reason(&self) -> Option<String> {
         let (none, after) = (TopicConfig::new("", 0, 0), &self.after);
@@ -128,7 +128,7 @@ impl AdminClient {
         masters: &[String],
         default: &TopicConfig,
         patch: &TopicPatch,
-    ) -> Result<Vec<TopicChange>> {
+    ) -> Result<Vec<BrokerTopicConfigDiff>> {
         let present = self.topic_on_each(masters, &default.topic_name).await?;
         let template = present.iter().flatten().next().unwrap_or(default).clone();
         let is_new = present.iter().all(Option::is_none);
@@ -150,7 +150,10 @@ impl AdminClient {
 
     /// Makes the changes of [`AdminClient::plan_topic_patch`]. A broker that is down keeps its
     /// entry in the `orderConf` of an ordered topic, or keys would move to other queues.
-    pub async fn apply_topic_changes(&self, changes: &[TopicChange]) -> TopicChangeReport<String> {
+    pub async fn apply_topic_changes(
+        &self,
+        changes: &[BrokerTopicConfigDiff],
+    ) -> TopicChangeReport<String> {
         let brokers = join_all(changes.iter().map(|change| async move {
             let none = BTreeMap::new();
             let before = change.before.as_ref().map_or(&none, |old| &old.attributes);

@@ -19,7 +19,7 @@ mod shared;
 use std::time::Duration;
 
 pub use connections::ConnectionTaskSet;
-pub use polls::{PollReservation, SharedPollMemory};
+pub use polls::{LongPollMemoryReservation, SharedLongPollMemory};
 pub use pool::{MemoryPool, MemoryReservation};
 pub use shared::SharedBufferInterner;
 

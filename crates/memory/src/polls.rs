@@ -13,31 +13,31 @@ const LARGE_POLL_BYTES: usize = 64 * 1024;
 
 /// What a poll has of [`MemoryBudget::long_polls`], until this is dropped. The default is nothing.
 #[derive(Debug, Default)]
-pub struct PollReservation(Option<Arc<MemoryReservation>>);
+pub struct LongPollMemoryReservation(Option<Arc<MemoryReservation>>);
 
 impl MemoryBudget {
     /// Counts the bytes that a poll keeps. Returns `None` if there is no room for them.
     #[inline]
-    pub fn reserve_for_poll(&self, bytes: usize) -> Option<PollReservation> {
+    pub fn reserve_for_poll(&self, bytes: usize) -> Option<LongPollMemoryReservation> {
         let memory = if bytes <= SMALL_POLL_BYTES {
-            return Some(PollReservation::default());
+            return Some(LongPollMemoryReservation::default());
         } else if bytes <= LARGE_POLL_BYTES {
             self.long_polls.try_reserve(bytes)?
         } else {
             self.long_polls.try_reserve_spare(bytes)?
         };
-        Some(PollReservation(Some(Arc::new(memory))))
+        Some(LongPollMemoryReservation(Some(Arc::new(memory))))
     }
 }
 
 /// Memory that polls share. It counts once, for as long as one of them has its reservation.
 #[derive(Debug)]
-pub struct SharedPollMemory {
+pub struct SharedLongPollMemory {
     bytes: usize,
     reserved: Mutex<Weak<MemoryReservation>>,
 }
 
-impl SharedPollMemory {
+impl SharedLongPollMemory {
     /// So many bytes, which do not count yet.
     pub fn new(bytes: usize) -> Self {
         let reserved = Mutex::default();
@@ -50,13 +50,13 @@ impl SharedPollMemory {
     }
 
     /// Like [`MemoryBudget::reserve_for_poll`]. The budget must be the same in all calls.
-    pub fn reserve(&self, budget: &MemoryBudget) -> Option<PollReservation> {
+    pub fn reserve(&self, budget: &MemoryBudget) -> Option<LongPollMemoryReservation> {
         if self.bytes <= SMALL_POLL_BYTES {
-            return Some(PollReservation::default());
+            return Some(LongPollMemoryReservation::default());
         }
         let mut reserved = self.reserved.lock();
         if let Some(memory) = reserved.upgrade() {
-            return Some(PollReservation(Some(memory)));
+            return Some(LongPollMemoryReservation(Some(memory)));
         }
         let new = budget.reserve_for_poll(self.bytes)?;
         *reserved = new.0.as_ref().map(Arc::downgrade).unwrap_or_default();
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn shared_memory_counts_once_until_its_last_poll_ends() {
-        let (budget, shared) = (MemoryBudget::new(4 << 20), SharedPollMemory::new(5_000));
+        let (budget, shared) = (MemoryBudget::new(4 << 20), SharedLongPollMemory::new(5_000));
         let [first, second] = [(); 2].map(|()| shared.reserve(&budget).unwrap());
         assert_eq!(budget.long_polls.used(), 5_000);
         drop(first);

@@ -14,7 +14,7 @@ use super::frame::{
 use super::{LanguageCode, RemotingHeaderView, VERSION, response_code};
 
 /// The parts of a request that its response must repeat.
-pub trait ReplyTarget {
+pub trait ResponseCorrelation {
     /// Request id within a connection, which the response repeats.
     fn opaque(&self) -> i32;
     /// Header format of the request, which the response uses too.
@@ -23,7 +23,7 @@ pub trait ReplyTarget {
     fn is_oneway(&self) -> bool;
 }
 
-impl ReplyTarget for RemotingCommand {
+impl ResponseCorrelation for RemotingCommand {
     fn opaque(&self) -> i32 {
         self.opaque
     }
@@ -39,7 +39,7 @@ impl ReplyTarget for RemotingCommand {
 
 /// These parts alone, for responses that are sent later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DetachedReplyTarget {
+pub struct OwnedResponseCorrelation {
     /// Request id within a connection, which the response repeats.
     pub opaque: i32,
     /// Header format of the request, which the response uses too.
@@ -48,7 +48,7 @@ pub struct DetachedReplyTarget {
     pub oneway: bool,
 }
 
-impl ReplyTarget for DetachedReplyTarget {
+impl ResponseCorrelation for OwnedResponseCorrelation {
     fn opaque(&self) -> i32 {
         self.opaque
     }
@@ -184,7 +184,7 @@ impl RemotingCommand {
     /// oneway request keeps the oneway bit, so that `Connection::send` drops it, whatever a handler
     /// returns.
     #[must_use]
-    pub fn reply_to(mut self, request: &impl ReplyTarget) -> Self {
+    pub fn reply_to(mut self, request: &impl ResponseCorrelation) -> Self {
         self.opaque = request.opaque();
         self.serialize_type = request.serialize_type();
         self.flag = FLAG_RESPONSE | if request.is_oneway() { FLAG_ONEWAY } else { 0 };

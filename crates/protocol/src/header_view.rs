@@ -16,7 +16,7 @@ use std::ops::Range;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use self::send_cache::RepeatedSendHeader;
+use self::send_cache::SendHeaderCacheHit;
 use super::ext::{CustomHeaderError, ExtFields, from_fields, parse_int};
 use super::frame::{DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, SerializeType};
 use super::text::{EscapedHeaderText, find_quote_or_backslash};
@@ -126,7 +126,7 @@ pub struct RemotingHeaderView<'a> {
     remark: Option<EscapedHeaderText<'a>>,
     ext: ExtFieldsSource<'a>,
     /// Set if this is a send that repeats a known one.
-    repetition: Option<RepeatedSendHeader<'a>>,
+    repetition: Option<SendHeaderCacheHit<'a>>,
 }
 
 impl<'a> RemotingHeaderView<'a> {

@@ -9,7 +9,7 @@ use crate::constants::{ORDER_PLACEMENT, PLACEMENT_CLUSTER};
 use crate::lite;
 use crate::message::java_string_hash;
 
-/// The attribute of a topic with its [`OrderQueues`]. Brokers write it.
+/// The attribute of a topic with its [`OrderTopicQueueCounts`]. Brokers write it.
 pub const ORDER_QUEUES: &str = "order.queues";
 
 /// The index of a key's queue among this many (Guava `Hashing.consistentHash` over Java's hash). It
@@ -39,7 +39,7 @@ pub fn is_placed(config: &TopicConfig) -> bool {
 
 /// What is known about one broker group. The greater of two entries is the newer one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct OrderQueuesEntry {
+struct VersionedWriteQueueCount {
     revision: u64,
     write_queue_nums: i32,
 }
@@ -47,9 +47,9 @@ struct OrderQueuesEntry {
 /// The number of a topic's write queues in each broker group. As text, it has name, number and
 /// revision of each: `broker-a:4:1;broker-b:8:2`. A group that has left stays with the number 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OrderQueues(BTreeMap<String, OrderQueuesEntry>);
+pub struct OrderTopicQueueCounts(BTreeMap<String, VersionedWriteQueueCount>);
 
-impl OrderQueues {
+impl OrderTopicQueueCounts {
     /// The list in the attributes of a topic.
     pub fn of(config: &TopicConfig) -> Option<Self> {
         config.attributes.get(ORDER_QUEUES)?.parse().ok()
@@ -74,7 +74,7 @@ impl OrderQueues {
         if self.queues_of(group) != write_queue_nums {
             let entry = self.0.entry(group.to_owned()).or_default();
             let revision = entry.revision.saturating_add(1);
-            *entry = OrderQueuesEntry {
+            *entry = VersionedWriteQueueCount {
                 revision,
                 write_queue_nums,
             };
@@ -106,7 +106,7 @@ impl OrderQueues {
     }
 }
 
-impl fmt::Display for OrderQueues {
+impl fmt::Display for OrderTopicQueueCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, (group, entry)) in self.0.iter().enumerate() {
             let separator = if at == 0 { "" } else { ";" };
@@ -120,27 +120,27 @@ impl fmt::Display for OrderQueues {
     }
 }
 
-/// A text that is no [`OrderQueues`].
+/// A text that is no [`OrderTopicQueueCounts`].
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{ORDER_QUEUES} must have the form broker-a:4:1;broker-b:4:1")]
-pub struct ParseOrderQueuesError;
+pub struct ParseOrderTopicQueueCountsError;
 
-impl FromStr for OrderQueues {
-    type Err = ParseOrderQueuesError;
+impl FromStr for OrderTopicQueueCounts {
+    type Err = ParseOrderTopicQueueCountsError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let entry = |text: &str| {
             let mut parts = text.rsplitn(3, ':');
             let revision = parts.next()?.parse().ok()?;
             let write_queue_nums = parts.next()?.parse().ok().filter(|n: &i32| *n >= 0)?;
-            let entry = OrderQueuesEntry {
+            let entry = VersionedWriteQueueCount {
                 revision,
                 write_queue_nums,
             };
             Some((parts.next()?.to_owned(), entry))
         };
         let entries: Option<_> = text.split_terminator(';').map(entry).collect();
-        entries.map(Self).ok_or(ParseOrderQueuesError)
+        entries.map(Self).ok_or(ParseOrderTopicQueueCountsError)
     }
 }
 
@@ -148,7 +148,7 @@ impl FromStr for OrderQueues {
 mod tests {
     use super::*;
 
-    fn list(text: &str) -> OrderQueues {
+    fn list(text: &str) -> OrderTopicQueueCounts {
         text.parse().unwrap()
     }
 
@@ -178,7 +178,10 @@ mod tests {
             assert_eq!(list(text).to_string(), text);
         }
         for wrong in ["a", "a:4", "a:-1:1", "a:4:1;;"] {
-            assert_eq!(wrong.parse::<OrderQueues>(), Err(ParseOrderQueuesError));
+            assert_eq!(
+                wrong.parse::<OrderTopicQueueCounts>(),
+                Err(ParseOrderTopicQueueCountsError)
+            );
         }
     }
 

@@ -66,7 +66,7 @@ impl RaftEntryDescriptor {
 /// The point before a log's first entry. Entries up to here were compacted away, or the log never
 /// had any (all fields are zero).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RaftLogBase {
+pub struct RaftLogCompactionPoint {
     /// The last index that is no longer in the log.
     pub index: u64,
     /// The term of the entry at that index.
@@ -85,7 +85,7 @@ pub trait RaftEntryLog {
     /// The point before the first entry. It moves forward when old segments are deleted. A segment
     /// may only be deleted when an entry behind it is applied
     /// ([`compactable`](super::member::RaftMember::compactable)).
-    fn base(&self) -> RaftLogBase;
+    fn base(&self) -> RaftLogCompactionPoint;
 
     /// Index of the last entry that was appended or adopted; `base().index` of an empty log.
     fn last_index(&self) -> u64;
@@ -138,7 +138,7 @@ pub trait RaftEntryLog {
 
     /// Drops all entries and lets the log begin behind `base`. The reset is durable when the call
     /// returns.
-    fn reset(&mut self, base: RaftLogBase) -> io::Result<()>;
+    fn reset(&mut self, base: RaftLogCompactionPoint) -> io::Result<()>;
 
     /// The last index that survives what `flushDiskType` promises to survive: flushed under
     /// SYNC_FLUSH, written under ASYNC_FLUSH. It is never beyond what was appended or adopted.

@@ -19,7 +19,7 @@ pub enum RaftProposalRejection {
 
 /// Term and index that a frame got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RaftEntryStamp {
+pub struct AssignedRaftTermAndIndex {
     /// The leader's term.
     pub term: u64,
     /// The entry's index.
@@ -74,7 +74,7 @@ impl RaftProposalGate {
         kind: RaftEntryKind,
         position: u64,
         len: u32,
-    ) -> Result<RaftEntryStamp, RaftProposalRejection> {
+    ) -> Result<AssignedRaftTermAndIndex, RaftProposalRejection> {
         self.stamp_if(|_, _| true, kind, position, len)
     }
 
@@ -87,7 +87,7 @@ impl RaftProposalGate {
         kind: RaftEntryKind,
         position: u64,
         len: u32,
-    ) -> Result<RaftEntryStamp, RaftProposalRejection> {
+    ) -> Result<AssignedRaftTermAndIndex, RaftProposalRejection> {
         self.stamp_if(|t, i| (t, i) == (term, index), kind, position, len)
     }
 
@@ -97,7 +97,7 @@ impl RaftProposalGate {
         kind: RaftEntryKind,
         phy_offset: u64,
         len: u32,
-    ) -> Result<RaftEntryStamp, RaftProposalRejection> {
+    ) -> Result<AssignedRaftTermAndIndex, RaftProposalRejection> {
         let mut state = self.state.lock();
         if let Some(why) = state.closed_reason {
             return Err(why);
@@ -118,7 +118,7 @@ impl RaftProposalGate {
             len,
             kind,
         });
-        Ok(RaftEntryStamp {
+        Ok(AssignedRaftTermAndIndex {
             term,
             index,
             must_wake_driver,

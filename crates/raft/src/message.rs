@@ -4,7 +4,9 @@
 //! The frames of the entries are not part of the encoding. They follow the message one after the
 //! other, each as long as its descriptor says ([`RaftPeerMessage::frames_len`]).
 
-use super::entry::{Membership, RaftEntryDescriptor, RaftEntryKind, RaftFieldReader, RaftLogBase};
+use super::entry::{
+    Membership, RaftEntryDescriptor, RaftEntryKind, RaftFieldReader, RaftLogCompactionPoint,
+};
 
 /// The most entries of one message. What fits into [`super::message::APPEND_BYTES`] is usually far
 /// less.
@@ -79,7 +81,7 @@ impl RaftPeerMessageType {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftSnapshot {
     /// The point before the leader's first entry.
-    pub base: RaftLogBase,
+    pub base: RaftLogCompactionPoint,
     /// The configuration in force there.
     pub membership: Membership,
 }
@@ -242,7 +244,7 @@ impl RaftPeerMessage {
             return None;
         }
         if has_snapshot {
-            let base = RaftLogBase {
+            let base = RaftLogCompactionPoint {
                 index: r.u64()?,
                 term: r.u64()?,
                 phy_offset: r.u64()?,
@@ -323,7 +325,7 @@ mod tests {
         let mut m = RaftPeerMessage::new(RaftPeerMessageType::Snapshot, 1, 2);
         m.term = 4;
         m.snapshot = Some(Box::new(RaftSnapshot {
-            base: RaftLogBase {
+            base: RaftLogCompactionPoint {
                 index: 9,
                 term: 3,
                 phy_offset: 4096,

@@ -16,7 +16,7 @@ use runtime::net::TcpStream;
 use runtime::sync::{Mutex, RwLock};
 use tokio_util::task::TaskTracker;
 
-use crate::connection::{Connection, InvokeError, RemotingRequestView, SharedConnectionState};
+use crate::connection::{Connection, InvokeError, RemotingRequestView, StateSharedByConnections};
 use crate::resolver::HostResolver;
 use crate::server::{RemotingService, ServerConfig};
 use crate::signature::Credentials;
@@ -91,7 +91,7 @@ struct RemotingClientInner {
     /// The async lock in a slot prevents two callers from opening two connections to one address.
     slots: Mutex<HashMap<String, Arc<ConnectionSlot>>>,
     service: Arc<ClientCallbackService>,
-    shared: Arc<SharedConnectionState>,
+    shared: Arc<StateSharedByConnections>,
     tasks: TaskTracker,
     transport: Option<InProcessTransport>,
 }

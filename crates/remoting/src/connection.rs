@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use memory::{MemoryPool, SMALL_BYTES, SlowPeerDetector};
-use protocol::command::{DetachedReplyTarget, ReplyTarget};
+use protocol::command::{OwnedResponseCorrelation, ResponseCorrelation};
 use protocol::frame::{MAX_BODY, split_frame};
 use protocol::{
     DecodeError, RemotingCommand, RemotingHeaderCache, RemotingHeaderView, SerializeType,
@@ -136,7 +136,7 @@ impl Outbox {
 
 /// State that all connections of a server or client share.
 #[derive(Debug, Default)]
-pub(crate) struct SharedConnectionState {
+pub(crate) struct StateSharedByConnections {
     /// Set before `stop` is cancelled. A woken task reads this flag, which is cheaper than the
     /// token.
     stopping: AtomicBool,
@@ -145,8 +145,8 @@ pub(crate) struct SharedConnectionState {
     long_frame_log: Mutex<LogThrottle>,
 }
 
-impl SharedConnectionState {
-    /// Waits for [`SharedConnectionState::stop`].
+impl StateSharedByConnections {
+    /// Waits for [`StateSharedByConnections::stop`].
     pub(crate) async fn stopped(&self) {
         self.stop.cancelled().await;
     }
@@ -214,7 +214,7 @@ pub struct Connection {
     large_response_lock: Arc<tokio::sync::Mutex<()>>,
     /// The connection is no longer congested, or it is closed.
     drained: Notify,
-    shared: Arc<SharedConnectionState>,
+    shared: Arc<StateSharedByConnections>,
     open: AtomicBool,
     outbox: Mutex<Outbox>,
     in_flight: AtomicUsize,
@@ -250,7 +250,7 @@ impl Connection {
         peer: SocketAddr,
         local: SocketAddr,
         config: &ServerConfig,
-        shared: Arc<SharedConnectionState>,
+        shared: Arc<StateSharedByConnections>,
         credentials: Option<Arc<Credentials>>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -628,8 +628,8 @@ impl RemotingRequestView<'_> {
     }
 
     /// What is needed to respond after the read buffer is released.
-    pub fn reply_key(&self) -> DetachedReplyTarget {
-        DetachedReplyTarget {
+    pub fn reply_key(&self) -> OwnedResponseCorrelation {
+        OwnedResponseCorrelation {
             opaque: self.header.opaque,
             serialize_type: self.serialize_type,
             oneway: self.header.is_oneway(),
@@ -637,7 +637,7 @@ impl RemotingRequestView<'_> {
     }
 }
 
-impl ReplyTarget for RemotingRequestView<'_> {
+impl ResponseCorrelation for RemotingRequestView<'_> {
     fn opaque(&self) -> i32 {
         self.header.opaque
     }
@@ -686,8 +686,8 @@ pub(crate) async fn run_over<S: RemotingService>(
 }
 
 /// Runs a connection until it ends. The peer, the service, an error, the idle limit or
-/// [`SharedConnectionState::stop`] can end it. After a stop, queued output is still written for at
-/// most `config.linger`.
+/// [`StateSharedByConnections::stop`] can end it. After a stop, queued output is still written for
+/// at most `config.linger`.
 pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     connection: &Arc<Connection>,
     io: IO,

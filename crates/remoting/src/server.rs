@@ -11,7 +11,7 @@ use protocol::{RemotingCommand, response_code};
 use runtime::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::SharedConnectionState;
+use crate::connection::StateSharedByConnections;
 pub use crate::connection::{Connection, RemotingRequestView, RemotingService, ServerConfig};
 use crate::http;
 use crate::listen::canonical;
@@ -34,7 +34,7 @@ pub async fn serve<S: RemotingService>(
     shutdown: CancellationToken,
 ) -> io::Result<()> {
     let config = Arc::new(config);
-    let shared = Arc::new(SharedConnectionState::default());
+    let shared = Arc::new(StateSharedByConnections::default());
     let mut tasks = ConnectionTaskSet::new(config.max_connections);
     loop {
         tokio::select! {
@@ -82,9 +82,9 @@ fn log_task_exit(ended: Result<(), tokio::task::JoinError>) {
 
 /// Tells a client without TLS why it gets no other response. If the connection were closed instead,
 /// the client could not know.
-struct TlsRequiredService;
+struct RejectPlaintextService;
 
-impl RemotingService for TlsRequiredService {
+impl RemotingService for RejectPlaintextService {
     type ConnectionState = ();
 
     fn request(
@@ -105,7 +105,7 @@ async fn open(
     stream: &mut TcpStream,
     peer: SocketAddr,
     config: &ServerConfig,
-    shared: &Arc<SharedConnectionState>,
+    shared: &Arc<StateSharedByConnections>,
 ) -> Option<Arc<Connection>> {
     let local = canonical(stream.local_addr().ok()?);
     let client = match &config.proxy_protocol {
@@ -128,7 +128,7 @@ async fn serve_tcp<S: RemotingService>(
     stream: TcpStream,
     connection: &Arc<Connection>,
     config: &ServerConfig,
-    shared: &SharedConnectionState,
+    shared: &StateSharedByConnections,
     service: &S,
 ) {
     if let Err(error) = stream.set_nodelay(true) {
@@ -157,7 +157,7 @@ async fn serve_tcp<S: RemotingService>(
             accepted = tokio::time::timeout(config.idle_timeout, tls.accept_or_log(stream)) => match accepted {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(RejectedTlsConnection { plain: Some(stream), .. })) => {
-                    let refusing = crate::connection::run_over(connection, MaybeTlsStream::Plain(stream), config, &TlsRequiredService);
+                    let refusing = crate::connection::run_over(connection, MaybeTlsStream::Plain(stream), config, &RejectPlaintextService);
                     return Box::pin(refusing).await;
                 }
                 Ok(Err(_)) | Err(_) => return,

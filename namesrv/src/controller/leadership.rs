@@ -15,7 +15,7 @@ const MAX_TABLE_BYTES: usize = 4 * 1024 * 1024;
 pub(super) struct BrokerGroupTableFull;
 
 /// An entry that is in the log and not committed.
-struct TableProposal {
+struct BrokerGroupTableProposal {
     index: u64,
     table: BrokerGroupTable,
     changed_groups: BTreeSet<String>,
@@ -30,7 +30,7 @@ pub(super) struct ControllerLeaderState {
     election_timeout: ElectionTimeout,
     /// Changes for the next entry, by group.
     staged: BTreeMap<String, BrokerGroupCompareAndSet>,
-    proposal: Option<TableProposal>,
+    proposal: Option<BrokerGroupTableProposal>,
     /// The size of all rows as JSON, with staged and proposed changes.
     table_bytes: usize,
     /// How many followers make a majority with the leader.
@@ -133,7 +133,7 @@ impl ControllerLeaderState {
             debug_assert!(is_applied, "a group has one change at a time");
             changed_groups.insert(group);
         }
-        let proposal = TableProposal {
+        let proposal = BrokerGroupTableProposal {
             index,
             table,
             changed_groups,

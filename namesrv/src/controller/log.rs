@@ -8,7 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use broker_raft::entry::{
-    HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog, RaftLogBase,
+    HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
+    RaftLogCompactionPoint,
 };
 use controller::table::BrokerGroupTable;
 use serde::{Deserialize, Serialize};
@@ -202,8 +203,8 @@ impl ControllerRaftLog {
 }
 
 impl RaftEntryLog for ControllerRaftLog {
-    fn base(&self) -> RaftLogBase {
-        RaftLogBase {
+    fn base(&self) -> RaftLogCompactionPoint {
+        RaftLogCompactionPoint {
             index: self.contents.base_index,
             term: self.contents.base_term,
             phy_offset: self.contents.base_position,
@@ -292,7 +293,7 @@ impl RaftEntryLog for ControllerRaftLog {
         self.sync()
     }
 
-    fn reset(&mut self, base: RaftLogBase) -> io::Result<()> {
+    fn reset(&mut self, base: RaftLogCompactionPoint) -> io::Result<()> {
         self.contents.entries.clear();
         self.contents.base_index = base.index;
         self.contents.base_term = base.term;

@@ -12,7 +12,7 @@ use remoting::Credentials;
 /// A key of the controller that cannot be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: {reason}")]
-pub struct InvalidControllerKey {
+pub struct InvalidControllerConfigKey {
     key: &'static str,
     reason: String,
 }
@@ -43,7 +43,7 @@ pub(crate) struct ControllerSettings {
 
 impl ControllerSettings {
     /// `None` without `enableControllerInNamesrv`.
-    pub(crate) fn read(config: &NamesrvConfig) -> Result<Option<Self>, InvalidControllerKey> {
+    pub(crate) fn read(config: &NamesrvConfig) -> Result<Option<Self>, InvalidControllerConfigKey> {
         if !config.enable_controller_in_namesrv {
             return Ok(None);
         }
@@ -51,7 +51,7 @@ impl ControllerSettings {
         let own = &config.controller_d_leger_self_id;
         let found = (1..).zip(&by_name).find(|(_, (name, _))| *name == own);
         let Some((raft_id, (_, &(_, port)))) = found else {
-            return Err(InvalidControllerKey {
+            return Err(InvalidControllerConfigKey {
                 key: "controllerDLegerSelfId",
                 reason: format!("expected an id of controllerDLegerPeers, found `{own}`"),
             });
@@ -60,7 +60,7 @@ impl ControllerSettings {
         let election_timeout = u32::try_from(config.election_timeout_ms).ok();
         let Some(election_timeout) = election_timeout.filter(|ms| range.contains(&i64::from(*ms)))
         else {
-            return Err(InvalidControllerKey {
+            return Err(InvalidControllerConfigKey {
                 key: "electionTimeoutMs",
                 reason: format!("expected {} to {}", range.start(), range.end()),
             });
@@ -110,8 +110,8 @@ impl ControllerSettings {
 }
 
 /// Address and port by name.
-fn parse_peers(list: &str) -> Result<BTreeMap<String, (String, u16)>, InvalidControllerKey> {
-    let invalid = |reason| InvalidControllerKey {
+fn parse_peers(list: &str) -> Result<BTreeMap<String, (String, u16)>, InvalidControllerConfigKey> {
+    let invalid = |reason| InvalidControllerConfigKey {
         key: "controllerDLegerPeers",
         reason,
     };
@@ -140,14 +140,14 @@ fn parse_peers(list: &str) -> Result<BTreeMap<String, (String, u16)>, InvalidCon
 fn parse_account(
     key: &'static str,
     text: &Redacted,
-) -> Result<Option<Credentials>, InvalidControllerKey> {
+) -> Result<Option<Credentials>, InvalidControllerConfigKey> {
     if text.0.is_empty() {
         return Ok(None);
     }
     match serde_json::from_str::<Credentials>(&text.0) {
         Ok(user) if !user.access_key.is_empty() && !user.secret_key.is_empty() => Ok(Some(user)),
         // The parser's error would quote the text.
-        _ => Err(InvalidControllerKey {
+        _ => Err(InvalidControllerConfigKey {
             key,
             reason: r#"expected {"accessKey":"…","secretKey":"…"}"#.to_owned(),
         }),

@@ -68,14 +68,14 @@ impl TestBroker {
     fn into(
         self,
         routes: &mut RouteInfoManager,
-    ) -> Result<RegisterBrokerResult, RegistrationRejected> {
+    ) -> Result<RegisterBrokerResult, FullRegistrationRequired> {
         self.into_with(routes, RouteInfoManagerOptions::default())
     }
     fn into_with(
         self,
         routes: &mut RouteInfoManager,
         options: RouteInfoManagerOptions,
-    ) -> Result<RegisterBrokerResult, RegistrationRejected> {
+    ) -> Result<RegisterBrokerResult, FullRegistrationRequired> {
         let result = routes.register(self.0, options, NOW);
         routes.check_invariants();
         result
@@ -190,7 +190,7 @@ fn a_lone_topic_of_an_unknown_broker_is_refused_and_of_a_known_one_taken() {
     let mut routes = RouteInfoManager::default();
     assert_eq!(
         broker("b", 0, "1:1", &["T"]).only("T").into(&mut routes),
-        Err(RegistrationRejected)
+        Err(FullRegistrationRequired)
     );
     assert_eq!(
         routes.sizes(),

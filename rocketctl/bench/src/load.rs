@@ -211,7 +211,7 @@ pub struct BenchLoadReport {
     pub first_failure: Option<String>,
 }
 
-struct BenchRequestSlot {
+struct BenchInFlightRequestSlot {
     template: BenchRequestSource,
     due: Instant,
     /// Popped messages, and how many of their acknowledgements are not answered yet.
@@ -237,7 +237,7 @@ impl BenchRequestSource {
 
 struct LoadGeneratorConnection {
     socket: NonBlockingSocket,
-    slots: Vec<BenchRequestSlot>,
+    slots: Vec<BenchInFlightRequestSlot>,
     idle_slots: Vec<u32>,
     input: Vec<u8>,
     input_len: usize,
@@ -343,7 +343,7 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
                     }
                     None => BenchRequestSource::Made(template),
                 };
-                Ok(BenchRequestSlot {
+                Ok(BenchInFlightRequestSlot {
                     template,
                     due: Instant::now(),
                     popped_and_unacked: (0, 0),

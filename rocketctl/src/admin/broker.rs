@@ -10,7 +10,7 @@ use protocol::body::PERM_READ;
 
 use super::failover;
 use crate::client::{admin, broker_admin};
-use crate::confirm::{ConfirmArgs, MessageLoss};
+use crate::confirm::{ConfirmArgs, MessageLossKind};
 use crate::global_args::GlobalArgs;
 use crate::output::OutputFormat;
 
@@ -59,14 +59,18 @@ struct BrokerSelector {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Access {
+enum BrokerAccessMode {
     Read,
     Change,
 }
 
 impl BrokerSelector {
     /// A slave stands in for an absent master, except for a change.
-    async fn addresses(&self, admin: &AdminClient, access: Access) -> Result<Vec<String>> {
+    async fn addresses(
+        &self,
+        admin: &AdminClient,
+        access: BrokerAccessMode,
+    ) -> Result<Vec<String>> {
         if let Some(address) = &self.address {
             return Ok(vec![address.clone()]);
         }
@@ -81,7 +85,7 @@ impl BrokerSelector {
             );
             groups.retain(|group, _| group == name);
         }
-        if access == Access::Change {
+        if access == BrokerAccessMode::Change {
             require_masters(groups.values())?;
         }
         Ok(masters(&groups).into_values().collect())
@@ -101,7 +105,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
         BrokerCommand::Status(args) => {
             let admin = args.which.admin(global)?;
             let mut all = BTreeMap::new();
-            for address in args.which.addresses(&admin, Access::Read).await? {
+            for address in args.which.addresses(&admin, BrokerAccessMode::Read).await? {
                 let mut stats = admin.broker_runtime_info(&address).await?.raw;
                 // Other brokers refuse the request.
                 if let Ok(status) = admin.failover_status(&address).await {
@@ -114,12 +118,15 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
         BrokerCommand::Config(args) => {
             let admin = args.which.admin(global)?;
             if !args.changes.is_empty() {
-                let addresses = args.which.addresses(&admin, Access::Change).await?;
+                let addresses = args
+                    .which
+                    .addresses(&admin, BrokerAccessMode::Change)
+                    .await?;
                 return change_config(&admin, &addresses, &args).await;
             }
             let wanted = args.key.as_deref().unwrap_or_default();
             let mut all = BTreeMap::new();
-            for address in args.which.addresses(&admin, Access::Read).await? {
+            for address in args.which.addresses(&admin, BrokerAccessMode::Read).await? {
                 let mut values = admin.broker_config(&address).await?.values;
                 values.retain(|key, _| key.to_lowercase().contains(&wanted.to_lowercase()));
                 all.insert(address, values);
@@ -143,7 +150,7 @@ async fn change_config(
         .iter()
         .map(|c| parse_key_value(c))
         .collect::<Result<BTreeMap<_, _>>>()?;
-    let (mut worst, mut effects) = (MessageLoss::Deleted, Vec::new());
+    let (mut worst, mut effects) = (MessageLossKind::Deleted, Vec::new());
     for address in addresses {
         let present = admin.broker_config(address).await?.values;
         for (key, new) in &changes {
@@ -155,11 +162,11 @@ async fn change_config(
                 continue;
             };
             let verb = match loss {
-                MessageLoss::Hidden => {
+                MessageLossKind::Hidden => {
                     worst = loss;
                     "hides"
                 }
-                MessageLoss::Deleted => "can delete",
+                MessageLossKind::Deleted => "can delete",
             };
             effects.push(format!(
                 "{key}={new} instead of {old} {verb} messages on {address}"
@@ -180,24 +187,27 @@ async fn change_config(
 }
 
 /// What the change of a key does to stored messages.
-fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLoss> {
+fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLossKind> {
     let is_on = |value: &str| value.eq_ignore_ascii_case("true");
     let number = |value: &str| value.parse::<i64>().ok();
     let is_lower = (number(new).zip(number(old))).is_some_and(|(new, old)| new < old);
     let is_readable =
         |perm: &str| number(perm).is_none_or(|p| p.max(0) & i64::from(PERM_READ) != 0);
     let (loss, applies) = match key {
-        "brokerPermission" => (MessageLoss::Hidden, is_readable(old) && !is_readable(new)),
+        "brokerPermission" => (
+            MessageLossKind::Hidden,
+            is_readable(old) && !is_readable(new),
+        ),
         "storePathRootDir" | "storePathCommitLog" | "storePathDLedgerCommitLog" => {
-            (MessageLoss::Hidden, new != old)
+            (MessageLossKind::Hidden, new != old)
         }
-        "enableDLegerCommitLog" => (MessageLoss::Hidden, is_on(new) != is_on(old)),
-        "timerWheelEnable" | "enableLmq" => (MessageLoss::Hidden, is_on(old) && !is_on(new)),
-        "cleanFileForciblyEnable" => (MessageLoss::Deleted, is_on(new) && !is_on(old)),
+        "enableDLegerCommitLog" => (MessageLossKind::Hidden, is_on(new) != is_on(old)),
+        "timerWheelEnable" | "enableLmq" => (MessageLossKind::Hidden, is_on(old) && !is_on(new)),
+        "cleanFileForciblyEnable" => (MessageLossKind::Deleted, is_on(new) && !is_on(old)),
         "fileReservedTime"
         | "diskSpaceCleanForciblyRatio"
         | "minLiteTTl"
-        | "transactionCheckMax" => (MessageLoss::Deleted, is_lower),
+        | "transactionCheckMax" => (MessageLossKind::Deleted, is_lower),
         _ => return None,
     };
     applies.then_some(loss)

@@ -13,7 +13,7 @@ use protocol::response_code::NO_PERMISSION;
 use serde_json::{Value, json};
 
 use crate::client::admin;
-use crate::confirm::{ConfirmArgs, MessageLoss};
+use crate::confirm::{ConfirmArgs, MessageLossKind};
 use crate::output::{OutputFormat, TextTable, format_duration, or_dash, sanitize, time};
 use crate::time_args::{at, before, duration};
 
@@ -229,7 +229,7 @@ async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
         let skipped: i64 = rows.iter().map(|row| row.skipped).sum();
         if skipped > 0 {
             let effect = format!("{group} skips unread messages of {topic} ({skipped} in all)");
-            args.confirm.confirm(MessageLoss::Hidden, &effect)?;
+            args.confirm.confirm(MessageLossKind::Hidden, &effect)?;
         }
         for (broker, outcome) in admin
             .reset_offsets(&route, group, topic, args.to, true)

@@ -9,7 +9,7 @@ use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
 use protocol::constants::MASTER_ID;
 
 use crate::client::admin;
-use crate::confirm::{ConfirmArgs, MessageLoss};
+use crate::confirm::{ConfirmArgs, MessageLossKind};
 use crate::output::{OutputFormat, TextTable};
 
 /// The number of queues of a new topic on each broker, unless it is given.
@@ -194,7 +194,7 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
         .collect();
     if !hidden.is_empty() {
         let effect = format!("this hides messages of {topic}: {}", hidden.join("; "));
-        args.confirm.confirm(MessageLoss::Hidden, &effect)?;
+        args.confirm.confirm(MessageLossKind::Hidden, &effect)?;
     }
     let report = admin.apply_topic_changes(&changes).await;
     for (change, result) in changes.iter().zip(&report.brokers) {
@@ -221,7 +221,7 @@ async fn delete(admin: &AdminClient, args: &TopicDeleteArgs) -> Result<()> {
         return Err(AdminError::TopicNotFound(topic.clone()).into());
     }
     let effect = format!("this deletes the topic {topic} with all its messages");
-    args.confirm.confirm(MessageLoss::Deleted, &effect)?;
+    args.confirm.confirm(MessageLossKind::Deleted, &effect)?;
     admin
         .delete_topic(&masters, topic, cluster)
         .await

@@ -16,7 +16,7 @@ use jiff::Timestamp;
 use operator_core::names;
 use serde::Serialize;
 
-use crate::confirm::{ConfirmArgs, MessageLoss};
+use crate::confirm::{ConfirmArgs, MessageLossKind};
 use crate::output::{OutputFormat, time};
 use crate::time_args::{at, before, duration, now_ms};
 
@@ -241,7 +241,7 @@ async fn prune(args: &BackupPruneArgs) -> Result<()> {
         )
     }));
     args.confirm
-        .confirm(MessageLoss::Deleted, &effects.join("; "))?;
+        .confirm(MessageLossKind::Deleted, &effects.join("; "))?;
     if let Some(name) = &args.name {
         from.remove_name(name).await?;
         say!("no backup has the name {name} any more");
@@ -260,7 +260,7 @@ async fn prune(args: &BackupPruneArgs) -> Result<()> {
 async fn create(args: &BackupCreateArgs) -> Result<()> {
     if args.keep.is_some() {
         let effect = format!("this deletes the older backups in {}", args.to);
-        args.confirm.confirm(MessageLoss::Deleted, &effect)?;
+        args.confirm.confirm(MessageLossKind::Deleted, &effect)?;
     }
     if let Some(every) = args.every {
         return agent::run(args, every).await;

@@ -8,7 +8,8 @@ use config::properties::Properties;
 use serde_json::{Map, Value, json};
 
 use super::{
-    ClusterToConvert, ConvertedCluster, MasterElection, add, name_of, number, pod_settings, storage,
+    ClusterToConvert, ConvertedCluster, MasterElectionMode, add, name_of, number, pod_settings,
+    storage,
 };
 
 const EXTRA_ENV: &str = "kubeblocks.io/extra-env";
@@ -92,7 +93,7 @@ fn convert_cluster(cluster: &Value, sharding: &Value, objects: &[Value]) -> Conv
         Value::Null
     });
     if is_on(&extra, template, "ENABLE_DLEDGER") {
-        old.election = MasterElection::DLedger;
+        old.election = MasterElectionMode::DLedger;
     }
     let mut new = old.spec();
     // Names that are not valid for an object are changed, but clients know the cluster by this one.

@@ -20,7 +20,7 @@ use super::supervisor::{self, LocalClusterSupervisor, prepare};
 use crate::admin::cluster;
 use crate::admin::failover::summary;
 use crate::client::block_on;
-use crate::confirm::{ConfirmArgs, MessageLoss};
+use crate::confirm::{ConfirmArgs, MessageLossKind};
 use crate::console::ConsoleServer;
 use crate::manifest::{self, ClusterManifest};
 use crate::output::{Colour, OutputFormat, TextTable, coloured, format_duration};
@@ -377,7 +377,7 @@ pub(crate) fn down(root: &LocalClustersRootDir, args: &LocalClusterDownArgs) -> 
     let title = directory.title();
     if args.delete_data {
         let effect = format!("this deletes {title} with all its messages");
-        args.confirm.confirm(MessageLoss::Deleted, &effect)?;
+        args.confirm.confirm(MessageLossKind::Deleted, &effect)?;
     }
     if directory.is_running() {
         let state = directory

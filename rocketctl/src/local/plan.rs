@@ -54,7 +54,7 @@ impl ServerKind {
 
 /// One process with everything that it needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct LocalPod {
+pub(crate) struct LocalPodSpec {
     pub(crate) name: String,
     pub(crate) program: ServerKind,
     /// `None` for a name server.
@@ -87,7 +87,7 @@ pub(crate) struct LocalPod {
     pub(crate) backup: Option<LocalContainerSpec>,
 }
 
-impl LocalPod {
+impl LocalPodSpec {
     /// Its list of name servers, if it cannot look them up by name.
     pub(crate) fn fixed_name_servers(&self) -> Option<&String> {
         self.env.get(NAME_SERVERS_VARIABLE)
@@ -118,7 +118,7 @@ impl LocalPod {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalClusterPlan {
     /// Name servers first.
-    pub(crate) pods: Vec<LocalPod>,
+    pub(crate) pods: Vec<LocalPodSpec>,
     pub(crate) hosts_file: String,
     pub(crate) name_servers: Vec<SocketAddr>,
 }
@@ -335,7 +335,7 @@ fn make_pod(
     addresses: &LocalPodAddresses,
     directory: &Path,
     name_servers: &[SocketAddr],
-) -> Result<LocalPod> {
+) -> Result<LocalPodSpec> {
     let (spec, container) = (pod_spec(pod)?, container(pod)?);
     let own = directory.join(&pod.name);
     let mut env = environment(pod, container.env.as_deref().unwrap_or_default(), secrets);
@@ -464,7 +464,7 @@ fn make_pod(
         addresses,
         directory,
     };
-    Ok(LocalPod {
+    Ok(LocalPodSpec {
         restore: containers.plan(RESTORE)?,
         backup: containers.plan(BACKUP)?,
         name: pod.name.clone(),
@@ -829,7 +829,7 @@ mod tests {
             format!("127.0.0.1:{replication}")
         );
         let plan = planned("{mode: dledger}", shared());
-        let members: Vec<&LocalPod> = plan
+        let members: Vec<&LocalPodSpec> = plan
             .pods
             .iter()
             .filter(|p| p.configured_role == Some(ConfiguredBrokerRole::Elected))
@@ -907,7 +907,7 @@ mod tests {
             let members = |count: i32| {
                 let spec = format!("{{mode: dledger, broker: {{replicasPerGroup: {count}}}}}");
                 let plan = planned(&spec, network);
-                let first = |pod: &&LocalPod| pod.name == "demo-broker-0-0";
+                let first = |pod: &&LocalPodSpec| pod.name == "demo-broker-0-0";
                 plan.pods.iter().find(first).unwrap().clone()
             };
             let (three, five) = (members(3), members(5));

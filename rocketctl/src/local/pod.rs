@@ -18,7 +18,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::plan::{LocalContainerSpec, LocalPod};
+use super::plan::{LocalContainerSpec, LocalPodSpec};
 use super::status_store::LocalClusterStateStore;
 use crate::state::{LocalPodPhase, SUPERVISED};
 
@@ -42,7 +42,7 @@ const LOG_TAIL: u64 = 4 * 1024;
 #[derive(Clone, Debug)]
 pub(crate) enum DesiredLocalPodState {
     Run {
-        pod: Arc<LocalPod>,
+        pod: Arc<LocalPodSpec>,
         revision: u64,
     },
     Stop,
@@ -151,7 +151,7 @@ fn now_ms() -> i64 {
 }
 
 /// Restores the store if the pod asks for that, and starts the server and its sidecar.
-async fn start(pod: &LocalPod) -> Result<(Child, Option<Child>)> {
+async fn start(pod: &LocalPodSpec) -> Result<(Child, Option<Child>)> {
     let run = |container: &LocalContainerSpec, log: &Path| {
         create(&container.directories, &container.files)?;
         spawn(&container.args, &container.env, log)
@@ -167,7 +167,7 @@ async fn start(pod: &LocalPod) -> Result<(Child, Option<Child>)> {
     Ok((server, sidecar.transpose()?))
 }
 
-fn sidecar_log(pod: &LocalPod) -> PathBuf {
+fn sidecar_log(pod: &LocalPodSpec) -> PathBuf {
     pod.log.with_extension("backup.log")
 }
 
@@ -221,7 +221,7 @@ fn spawn(args: &[String], env: &BTreeMap<String, String>, log: &Path) -> Result<
 /// Probes until the process ends (returns its status) or must be changed (`None`).
 async fn monitor(
     child: &mut Child,
-    pod: &LocalPod,
+    pod: &LocalPodSpec,
     revision: u64,
     desired: &mut watch::Receiver<DesiredLocalPodState>,
     status_store: &LocalClusterStateStore,

@@ -16,7 +16,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::plan::{self, LocalPod, ServerKind};
+use super::plan::{self, LocalPodSpec, ServerKind};
 use super::pod::{DesiredLocalPodState, supervise};
 use super::status_store::LocalClusterStateStore;
 use crate::manifest::{self, ClusterManifest};
@@ -28,23 +28,23 @@ use crate::state::{
 
 struct LocalPodHandle {
     desired: watch::Sender<DesiredLocalPodState>,
-    pod: Arc<LocalPod>,
+    pod: Arc<LocalPodSpec>,
     /// Its settings at the last restart, without later changes of dynamic keys.
-    started_as: Arc<LocalPod>,
+    spec_at_start: Arc<LocalPodSpec>,
     /// See [`LocalPodState::revision`].
     revision: u64,
     task: JoinHandle<()>,
 }
 
 impl LocalPodHandle {
-    fn restart(&mut self, pod: &Arc<LocalPod>) {
+    fn restart(&mut self, pod: &Arc<LocalPodSpec>) {
         self.revision += 1;
-        self.started_as = pod.clone();
+        self.spec_at_start = pod.clone();
         self.update(pod);
     }
 
     /// Gives the pod the settings for its next start.
-    fn update(&mut self, pod: &Arc<LocalPod>) {
+    fn update(&mut self, pod: &Arc<LocalPodSpec>) {
         self.pod = pod.clone();
         self.desired.send_replace(DesiredLocalPodState::Run {
             pod: pod.clone(),
@@ -60,7 +60,7 @@ pub(crate) struct LocalClusterSupervisor {
     /// The last applied objects, as an API server would have them.
     objects: DesiredKubeObjects,
     /// The pods that these objects ask for, name servers first.
-    desired: Vec<Arc<LocalPod>>,
+    desired: Vec<Arc<LocalPodSpec>>,
     /// The last applied resource, for the rules about changes.
     applied_resource: Option<Value>,
     _lock: SupervisorLock,
@@ -192,7 +192,7 @@ impl LocalClusterSupervisor {
         });
     }
 
-    fn start(&mut self, pod: &Arc<LocalPod>) {
+    fn start(&mut self, pod: &Arc<LocalPodSpec>) {
         let revision = 1;
         self.status_store.change(|s| {
             s.pods.push(LocalPodState {
@@ -232,7 +232,7 @@ impl LocalClusterSupervisor {
             LocalPodHandle {
                 desired,
                 pod: pod.clone(),
-                started_as: pod.clone(),
+                spec_at_start: pod.clone(),
                 revision,
                 task,
             },
@@ -300,7 +300,7 @@ const LAST_TO_STOP: u8 = 2;
 
 /// Pods of one stage stop at the same time. The members of a group that elects its master are in
 /// one stage, because the master may change at any moment.
-fn shutdown_stage(pod: &LocalPod) -> u8 {
+fn shutdown_stage(pod: &LocalPodSpec) -> u8 {
     match pod.configured_role {
         Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => 0,
         Some(ConfiguredBrokerRole::Slave) => 1,

@@ -14,10 +14,10 @@ use operator_executor::metadata::{
 };
 
 use crate::client::admin;
-use crate::manifest::ManifestMetadataResources;
+use crate::manifest::ManifestTopicsGroupsAndUsers;
 use crate::state::secrets::KubeSecretsByName;
 
-impl ManifestMetadataResources {
+impl ManifestTopicsGroupsAndUsers {
     /// Creates them on all masters, or changes them. The error names the first one that a broker
     /// refuses. `secrets` has the users' passwords and the Secret of the first user, and
     /// `gone` the names of users to delete.

@@ -11,13 +11,13 @@ use super::ManifestProblems;
 
 /// The topics, consumer groups and users of a file.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct ManifestMetadataResources {
+pub(crate) struct ManifestTopicsGroupsAndUsers {
     pub(crate) topics: Vec<DesiredMetadata>,
     pub(crate) groups: Vec<DesiredMetadata>,
     pub(crate) users: Vec<DesiredMetadata>,
 }
 
-impl ManifestMetadataResources {
+impl ManifestTopicsGroupsAndUsers {
     /// Reads the checked objects that belong to this cluster.
     pub(crate) fn from_objects(cluster: &str, objects: &[Value]) -> Result<Self, ManifestProblems> {
         Ok(Self {

@@ -17,7 +17,7 @@ use operator_core::validate::{
 };
 use serde_json::Value;
 
-pub(crate) use self::metadata::ManifestMetadataResources;
+pub(crate) use self::metadata::ManifestTopicsGroupsAndUsers;
 use self::yaml::YamlError;
 use crate::state::secrets::{self, KubeSecretsByName};
 
@@ -46,7 +46,7 @@ pub(crate) struct ClusterManifest {
     /// It runs in the process of `rocketctl up`, not in a pod.
     pub(crate) console: Option<ValidatedConsoleSpec>,
     /// Topics, consumer groups and users of the same file.
-    pub(crate) metadata: ManifestMetadataResources,
+    pub(crate) metadata: ManifestTopicsGroupsAndUsers,
     /// Secrets of the same file.
     pub(crate) secrets: KubeSecretsByName,
     /// Problems of objects that name a cluster which is not in the file. On Kubernetes it may exist
@@ -239,7 +239,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     }
     check_broker_config(&cluster, &mut warnings)?;
     check_name_server_config(&cluster, &mut warnings)?;
-    let topics = ManifestMetadataResources::from_objects(&cluster.name, &declared)?;
+    let topics = ManifestTopicsGroupsAndUsers::from_objects(&cluster.name, &declared)?;
     if cluster.security.authentication.is_none()
         && let Some(user) = topics.users().into_values().next()
     {
@@ -597,7 +597,7 @@ mod tests {
             )
         };
         let none = parse(&with("{cluster: other}"), None).unwrap();
-        assert_eq!(none.metadata, ManifestMetadataResources::default());
+        assert_eq!(none.metadata, ManifestTopicsGroupsAndUsers::default());
         assert_eq!(
             none.check_owners(Path::new("a.yaml"))
                 .unwrap_err()
@@ -605,7 +605,7 @@ mod tests {
             "a.yaml: RocketTopic orders: spec.cluster: there is no RocketCluster other in this file, only demo"
         );
         let one = parse(&with("{cluster: demo, queues: 4}"), None).unwrap();
-        assert_ne!(one.metadata, ManifestMetadataResources::default());
+        assert_ne!(one.metadata, ManifestTopicsGroupsAndUsers::default());
         assert_eq!(
             problem(&with("{cluster: demo, queues: 0}")),
             "RocketTopic orders: spec.queues: must be at least 1, found 0"

@@ -37,7 +37,7 @@ struct ConsumerGroupState {
     consume_type: ConsumeType,
     message_model: MessageModel,
     consume_from_where: ConsumeFromWhere,
-    subscriptions: BTreeMap<String, GroupSubscription>,
+    subscriptions: BTreeMap<String, ConsumerGroupSubscription>,
     members: HashMap<u64, ConsumerGroupMember>,
     /// The number of members after the last heartbeat.
     last_member_count: usize,
@@ -47,7 +47,7 @@ struct ConsumerGroupState {
 }
 
 #[derive(Debug)]
-struct GroupSubscription {
+struct ConsumerGroupSubscription {
     data: Arc<SubscriptionData>,
     /// The connection that sent it.
     connection_id: u64,
@@ -409,7 +409,7 @@ impl ConsumerGroupState {
         &self,
         info: &ClientChannelInfo,
         data: &SubscriptionData,
-        known: &GroupSubscription,
+        known: &ConsumerGroupSubscription,
     ) -> bool {
         let version = data.sub_version;
         if version == known.data.sub_version {
@@ -482,7 +482,7 @@ impl ConsumerGroupState {
                 }
                 Some(_) => {}
             }
-            let new = GroupSubscription {
+            let new = ConsumerGroupSubscription {
                 data: Arc::new(data.clone()),
                 connection_id: from,
                 memory: reserved,

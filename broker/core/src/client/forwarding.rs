@@ -16,13 +16,13 @@ const BACKLOG_TIME: Duration = Duration::from_secs(1);
 pub struct RequestForwardingState {
     /// Each request without a response has a clone.
     in_flight_counter: Arc<()>,
-    activity: Mutex<ForwardingActivity>,
+    activity: Mutex<ForwardingTimestamps>,
     is_closed: watch::Sender<bool>,
     is_last_master: AtomicBool,
 }
 
 #[derive(Debug, Default)]
-struct ForwardingActivity {
+struct ForwardingTimestamps {
     last_request_at: Option<Instant>,
     /// Without a tick before this time, the process was frozen.
     freeze_deadline: Option<Instant>,

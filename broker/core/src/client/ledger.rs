@@ -16,7 +16,7 @@ const TAG_BYTES: usize = 48;
 
 /// Something that is kept for a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum ClientRegistration {
+pub enum ClientRegistrationKey {
     /// Its client id; a connection should have only one.
     ClientId(Arc<str>),
     /// Its membership in this producer group.
@@ -27,7 +27,7 @@ pub enum ClientRegistration {
     Session,
 }
 
-impl ClientRegistration {
+impl ClientRegistrationKey {
     fn name(&self) -> &str {
         match self {
             Self::ClientId(id) => id,
@@ -57,13 +57,13 @@ struct ClientMemoryAccounts {
 #[derive(Debug, Default)]
 struct ClientMemoryAccount {
     total_bytes: usize,
-    bytes_by_registration: HashMap<ClientRegistration, usize>,
+    bytes_by_registration: HashMap<ClientRegistrationKey, usize>,
 }
 
 impl ClientMemoryLedger {
     /// Counts a registration, or its renewal. Returns false if there is no room for it.
     #[must_use]
-    pub fn admit(&self, connection: u64, registration: ClientRegistration) -> bool {
+    pub fn admit(&self, connection: u64, registration: ClientRegistrationKey) -> bool {
         self.admit_all(connection, [(registration, 0)])
     }
 
@@ -71,14 +71,14 @@ impl ClientMemoryLedger {
     /// connection must share.
     #[must_use]
     pub fn admit_client_id(&self, connection: u64, id: &Arc<str>) -> Option<Arc<str>> {
-        let registration = ClientRegistration::ClientId(Arc::clone(id));
+        let registration = ClientRegistrationKey::ClientId(Arc::clone(id));
         if !self.admit(connection, registration.clone()) {
             return None;
         }
         let accounts = self.0.lock();
         let entries = &accounts.connections.get(&connection)?.bytes_by_registration;
         match entries.get_key_value(&registration)?.0 {
-            ClientRegistration::ClientId(counted) => Some(Arc::clone(counted)),
+            ClientRegistrationKey::ClientId(counted) => Some(Arc::clone(counted)),
             _ => None,
         }
     }
@@ -87,7 +87,7 @@ impl ClientMemoryLedger {
     #[must_use]
     pub fn admit_consumer(&self, connection: u64, data: &ConsumerData) -> bool {
         let bytes = data.subscription_data_set.iter().map(subscription_bytes);
-        let group = ClientRegistration::Consumer(data.group_name.clone());
+        let group = ClientRegistrationKey::Consumer(data.group_name.clone());
         self.admit_all(connection, [(group, bytes.sum())])
     }
 
@@ -104,10 +104,10 @@ impl ClientMemoryLedger {
             bytes += subscription_bytes(&data);
             copy += ENTRY_BYTES / 2 + data.topic.len() + data.sub_string.len();
         }
-        let group = ClientRegistration::Consumer(group.to_owned());
+        let group = ClientRegistrationKey::Consumer(group.to_owned());
         self.admit_all(
             connection,
-            [(group, bytes), (ClientRegistration::Session, copy)],
+            [(group, bytes), (ClientRegistrationKey::Session, copy)],
         )
     }
 
@@ -115,7 +115,7 @@ impl ClientMemoryLedger {
     fn admit_all<const N: usize>(
         &self,
         connection: u64,
-        registrations: [(ClientRegistration, usize); N],
+        registrations: [(ClientRegistrationKey, usize); N],
     ) -> bool {
         let registrations = registrations.map(|(registration, more)| {
             let bytes = ENTRY_BYTES + 2 * registration.name().len() + more;
@@ -141,7 +141,7 @@ impl ClientMemoryLedger {
     }
 
     /// Ends the count of one registration.
-    pub fn release(&self, connection: u64, registration: &ClientRegistration) {
+    pub fn release(&self, connection: u64, registration: &ClientRegistrationKey) {
         let accounts = &mut *self.0.lock();
         if let Some(account) = accounts.connections.get_mut(&connection) {
             let bytes = account
@@ -185,7 +185,7 @@ mod tests {
         let admitted = ["A", "B", "C", "D", "A"].map(|group| admit(1, group));
         assert_eq!(admitted, [true, true, true, false, true]);
         assert!(admit(2, "D"));
-        ledger.release(1, &ClientRegistration::Consumer("B".to_owned()));
+        ledger.release(1, &ClientRegistrationKey::Consumer("B".to_owned()));
         assert!(admit(1, "D"));
     }
 
@@ -195,7 +195,7 @@ mod tests {
         let admit = |group| ledger.admit_session(1, group, consumer(group).subscription_data_set);
         let admitted = ["A", "B", "C"].map(admit);
         assert_eq!(admitted, [true, true, false]);
-        ledger.release(1, &ClientRegistration::Session);
+        ledger.release(1, &ClientRegistrationKey::Session);
         assert!(ledger.admit_consumer(1, &consumer("D")));
     }
 

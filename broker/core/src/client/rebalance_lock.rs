@@ -43,7 +43,7 @@ pub struct RebalanceLockManager {
 /// The holder of a queue's lock, as the state log has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct QueueLockRow {
+pub struct QueueLockStateLogRow {
     pub group: String,
     pub queue: MessageQueue,
     /// `None` if the lock has ended.
@@ -232,12 +232,12 @@ impl RebalanceLockManager {
     }
 
     /// The locks that have changed since the last call.
-    pub(crate) fn take_unlogged(&self) -> Vec<QueueLockRow> {
+    pub(crate) fn take_unlogged(&self) -> Vec<QueueLockStateLogRow> {
         let groups = self.groups.lock();
         let changed = self.unlogged_locks.lock().as_mut().map(std::mem::take);
         let row = |(group, queue): (String, MessageQueue)| {
             let lock = groups.get(&group).and_then(|locks| locks.get(&queue));
-            QueueLockRow {
+            QueueLockStateLogRow {
                 client_id: lock.map(|lock| lock.client_id.clone()),
                 group,
                 queue,
@@ -247,17 +247,17 @@ impl RebalanceLockManager {
     }
 
     /// Takes back [`Self::take_unlogged`], because the log has refused the rows.
-    pub(crate) fn restore_unlogged(&self, rows: &[QueueLockRow]) {
+    pub(crate) fn restore_unlogged(&self, rows: &[QueueLockStateLogRow]) {
         for row in rows {
             self.note_change(&row.group, &row.queue);
         }
     }
 
     /// All locks, for a snapshot.
-    pub(crate) fn rows(&self) -> Vec<QueueLockRow> {
+    pub(crate) fn rows(&self) -> Vec<QueueLockStateLogRow> {
         let mut rows = Vec::new();
         for (group, locks) in &*self.groups.lock() {
-            rows.extend(locks.iter().map(|(queue, lock)| QueueLockRow {
+            rows.extend(locks.iter().map(|(queue, lock)| QueueLockStateLogRow {
                 group: group.clone(),
                 queue: queue.clone(),
                 client_id: Some(lock.client_id.clone()),
@@ -267,7 +267,7 @@ impl RebalanceLockManager {
     }
 
     /// Applies rows of the log. Those of a snapshot replace all locks.
-    pub(crate) fn apply(&self, rows: Vec<QueueLockRow>, is_snapshot: bool, now: Duration) {
+    pub(crate) fn apply(&self, rows: Vec<QueueLockStateLogRow>, is_snapshot: bool, now: Duration) {
         let mut groups = self.groups.lock();
         if is_snapshot {
             groups.clear();

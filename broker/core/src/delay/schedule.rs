@@ -36,7 +36,7 @@ use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::offset::push_integer_map;
 use crate::metadata::topic::SCHEDULE_TOPIC;
-use crate::service::{CLOCK_CHECK_INTERVAL, NextStep, Service, ServiceSignal};
+use crate::service::{CLOCK_CHECK_INTERVAL, NextServiceStep, Service, ServiceSignal};
 use crate::state_log::DelayedDeliveryProgress;
 
 /// Smaller differences are not corrected. A message may be slightly newer than the last reading of
@@ -147,7 +147,7 @@ impl Service for DelayLevelWorker {
         &self.schedule.signal
     }
 
-    fn step(&mut self) -> NextStep {
+    fn step(&mut self) -> NextServiceStep {
         self.schedule.step(&mut self.state, &self.destination)
     }
 
@@ -463,7 +463,11 @@ impl ScheduleMessageService {
     }
 
     /// Delivers a batch of each level and saves the offsets.
-    fn step(&self, work: &mut ScheduleWorkerState, target: &DueMessageDestination) -> NextStep {
+    fn step(
+        &self,
+        work: &mut ScheduleWorkerState,
+        target: &DueMessageDestination,
+    ) -> NextServiceStep {
         let ScheduleWorkerState {
             idle_period_by_level,
             clock_rollbacks,
@@ -487,10 +491,10 @@ impl ScheduleMessageService {
             }
             idle_period_by_level.remove(&level);
             match self.deliver_level(level, now, clock_rollbacks, target) {
-                Ok(NextStep::At(at)) => {
+                Ok(NextServiceStep::At(at)) => {
                     idle_period_by_level.insert(level, now..at);
                 }
-                Ok(next) => again |= next == NextStep::Again,
+                Ok(next) => again |= next == NextServiceStep::Again,
                 Err(failure) => {
                     tracing::warn!(level, %failure, "cannot deliver delayed messages; will try again");
                     idle_period_by_level.insert(level, now..now + millis(failure.retry_delay()));
@@ -517,13 +521,13 @@ impl ScheduleMessageService {
             .chain(save_at)
             .min()
         {
-            _ if again => NextStep::Again,
+            _ if again => NextServiceStep::Again,
             // Not `At`, because a step has to notice when the clock is set back.
             Some(at) => {
                 let rest = u64::try_from(at - self.clock.now_ms()).unwrap_or(0);
-                NextStep::After(Duration::from_millis(rest).min(CLOCK_CHECK_INTERVAL))
+                NextServiceStep::After(Duration::from_millis(rest).min(CLOCK_CHECK_INTERVAL))
             }
-            None => NextStep::Idle,
+            None => NextServiceStep::Idle,
         }
     }
 
@@ -534,10 +538,10 @@ impl ScheduleMessageService {
         now: i64,
         set_back: &mut BTreeMap<i32, DelayLevelClockRollback>,
         target: &DueMessageDestination,
-    ) -> Result<NextStep, DueMessageDeliveryError> {
+    ) -> Result<NextServiceStep, DueMessageDeliveryError> {
         let queue_id = queue_of_level(level);
         let Some(queue) = self.store.find_queue(SCHEDULE_TOPIC, queue_id) else {
-            return Ok(NextStep::Idle);
+            return Ok(NextServiceStep::Idle);
         };
         let (mut offset, generation) = {
             let delivered = self.progress.lock();
@@ -553,9 +557,9 @@ impl ScheduleMessageService {
                 .query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES)?;
         let mut due: Vec<DelayedMessageRef> = Vec::new();
         let mut next = if units.is_empty() {
-            NextStep::Idle
+            NextServiceStep::Idle
         } else {
-            NextStep::Again
+            NextServiceStep::Again
         };
         for (at, (phy_offset, size, due_at)) in (offset..).zip(units) {
             let due_at =
@@ -567,7 +571,7 @@ impl ScheduleMessageService {
                 (is_early && is_own_log).then(|| self.timer_slot(phy_offset_and_size.0, due_at));
             let timer_due_ms = timer_slot.transpose()?.flatten();
             if is_early && timer_due_ms.is_none() {
-                next = NextStep::At(due_at);
+                next = NextServiceStep::At(due_at);
                 break;
             }
             if !self
@@ -575,7 +579,7 @@ impl ScheduleMessageService {
                 .is_visible(phy_offset_and_size.0, phy_offset_and_size.1)
             {
                 // It is in its queue, but not visible yet. Its arrival will wake this thread.
-                next = NextStep::Idle;
+                next = NextServiceStep::Idle;
                 break;
             }
             due.push(DelayedMessageRef {
@@ -589,16 +593,16 @@ impl ScheduleMessageService {
         let fit = batch_len(due.iter().map(|message| message.phy_offset_and_size.1));
         if fit < due.len() {
             due.truncate(fit);
-            next = NextStep::Again;
+            next = NextServiceStep::Again;
         }
         let count = i64::try_from(due.len()).unwrap_or(0);
         let progress = DelayedDeliveryProgress::of_levels([(level, offset + count)]);
         let end = self.deliver(&due, &progress, target)?;
         self.advance(level, offset + count, end, generation);
-        Ok(if matches!(next, NextStep::At(_)) {
+        Ok(if matches!(next, NextServiceStep::At(_)) {
             next
         } else {
-            NextStep::Again
+            NextServiceStep::Again
         })
     }
 

@@ -24,17 +24,17 @@ use protocol::message::{
 };
 use runtime::sync::Mutex;
 use store::{
-    Clock, DiskReservePriority, DispatchedMessage, LastShutdown, MessageStore, ReadError,
-    TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM, TIMER_TOPIC,
-    TimerCheckpoint, TimerHandOver, TimerIndex, TimerIndexEntry, TimerProgress, TimerProgressFiles,
-    TimerRecordKind, UpstreamTimerFiles, timer_dir,
+    ApacheTimerWheelFiles, Clock, DiskReservePriority, DispatchedMessage, LastShutdown,
+    MessageStore, ReadError, TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM,
+    TIMER_TOPIC, TimerCheckpoint, TimerHandOver, TimerIndex, TimerIndexEntry, TimerProgress,
+    TimerProgressFiles, TimerRecordKind, timer_dir,
 };
 
 use super::delivery::{
     BATCH_MESSAGES, DueMessage, DueMessageDeliverer, DueMessageDeliveryError,
     DueMessageDestination, RETRY_AFTER, batch_len,
 };
-use crate::service::{NextStep, Service, ServiceSignal};
+use crate::service::{NextServiceStep, Service, ServiceSignal};
 use crate::state_log::DelayedDeliveryProgress;
 
 /// The clock of another member may be ahead by this much.
@@ -98,12 +98,12 @@ struct TimerWorkerInbox {
     /// A part of the log that should be deleted but contains waiting messages.
     expiring_log_range: Option<Range<u64>>,
     /// Where the timer topic and the log ended before this master accepted its first message.
-    end_at_takeover: Option<TimerTopicEnd>,
+    end_at_takeover: Option<TimerTopicEndOffsets>,
 }
 
 /// The end of the timer topic and of the log.
 #[derive(Debug, Clone, Copy)]
-struct TimerTopicEnd {
+struct TimerTopicEndOffsets {
     queue_offset: i64,
     phy_offset: u64,
 }
@@ -172,14 +172,14 @@ impl Service for TimerWorker {
         &self.timers.signal
     }
 
-    fn step(&mut self) -> NextStep {
+    fn step(&mut self) -> NextServiceStep {
         let work = match &mut self.state {
             Some(work) => work,
             None => match self.timers.open() {
                 Ok(work) => self.state.insert(work),
                 Err(error) => {
                     tracing::error!(%error, "the timer index cannot be opened, so no timer message is delivered; will try again");
-                    return NextStep::Retry(RETRY_AFTER);
+                    return NextServiceStep::Retry(RETRY_AFTER);
                 }
             },
         };
@@ -187,7 +187,7 @@ impl Service for TimerWorker {
             if !matches!(failure, DueMessageDeliveryError::Busy(_)) {
                 tracing::warn!(%failure, "cannot deliver timer messages; will try again");
             }
-            NextStep::Retry(failure.retry_delay())
+            NextServiceStep::Retry(failure.retry_delay())
         })
     }
 
@@ -240,7 +240,7 @@ impl TimerMessageService {
     /// master accepts its first message; otherwise that message could count as delivered.
     pub fn correct_offset(&self) {
         let queue = self.store.find_queue(TIMER_TOPIC, 0);
-        let end = TimerTopicEnd {
+        let end = TimerTopicEndOffsets {
             queue_offset: queue.map_or(0, |queue| queue.end_offset()),
             phy_offset: self.store.appended_offset(),
         };
@@ -472,7 +472,7 @@ impl TimerMessageService {
     /// Continues where this broker or Apache's broker stopped.
     fn open(&self) -> std::io::Result<TimerWorkerState> {
         let power_lost = self.store.last_shutdown() == LastShutdown::PowerLost;
-        let upstream_files = UpstreamTimerFiles::new(&self.root);
+        let upstream_files = ApacheTimerWheelFiles::new(&self.root);
         let checkpoint = upstream_files.checkpoint()?;
         let dir = timer_dir(&self.root);
         let (mut files, known) = TimerProgressFiles::open(&dir, power_lost, checkpoint.as_ref())?;
@@ -561,7 +561,10 @@ impl TimerMessageService {
     }
 
     /// One step of all tasks of the thread.
-    fn step(&self, work: &mut TimerWorkerState) -> Result<NextStep, DueMessageDeliveryError> {
+    fn step(
+        &self,
+        work: &mut TimerWorkerState,
+    ) -> Result<NextServiceStep, DueMessageDeliveryError> {
         let (target, in_doubt, heard, expiring, begins_at) = {
             let mut inbox = self.inbox.lock();
             if inbox.destination.is_none() || inbox.end_at_takeover.is_some() {
@@ -606,7 +609,7 @@ impl TimerMessageService {
         work.destination = target;
         let _delivering = delivers.then(|| self.delivery_lock.lock());
         if delivers && self.inbox.lock().destination.is_none() {
-            return Ok(NextStep::Again);
+            return Ok(NextServiceStep::Again);
         }
         let now = self.clock.now_ms();
         if delivers && now < work.progress.read_time_ms {
@@ -614,7 +617,7 @@ impl TimerMessageService {
             if now + MAX_CLOCK_SKEW_MS >= work.progress.read_time_ms {
                 let mut inbox = self.inbox.lock();
                 inbox.expiring_log_range = inbox.expiring_log_range.take().or(expiring);
-                return Ok(NextStep::At(work.progress.read_time_ms));
+                return Ok(NextServiceStep::At(work.progress.read_time_ms));
             }
             self.clock_set_back(work, now)?;
         }
@@ -622,7 +625,7 @@ impl TimerMessageService {
         let (min, end) = queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
         let (horizon, complete_until) = *work.topic_end_at_time.get_or_insert((end, now));
         let more = self.index_arrivals(work, now)?;
-        let mut next = NextStep::Idle;
+        let mut next = NextServiceStep::Idle;
         // Otherwise the arrival of the missing records wakes this thread.
         if work.indexed_queue_offset.max(min) >= horizon.min(end) {
             work.topic_end_at_time = None;
@@ -634,7 +637,7 @@ impl TimerMessageService {
             self.deliverer.note_progress(&work.to_log(work.progress));
         }
         if more {
-            next = NextStep::Again;
+            next = NextServiceStep::Again;
         }
         // A slot that is being delivered must not be changed, and earlier copies must be in the
         // index first.
@@ -648,14 +651,14 @@ impl TimerMessageService {
             }
             if !work.expiring_entries.is_empty() {
                 self.copy_batch(work)?;
-                next = NextStep::Again;
+                next = NextServiceStep::Again;
             }
         }
         if let Some(sync_at) = self.save(work)? {
             let sync_at = now + i64::try_from(sync_at.as_millis()).unwrap_or(i64::MAX);
             next = match next {
-                NextStep::Idle => NextStep::At(sync_at),
-                NextStep::At(at) => NextStep::At(at.min(sync_at)),
+                NextServiceStep::Idle => NextServiceStep::At(sync_at),
+                NextServiceStep::At(at) => NextServiceStep::At(at.min(sync_at)),
                 sooner => sooner,
             };
         }
@@ -948,7 +951,7 @@ impl TimerMessageService {
         complete_until: i64,
         now: i64,
         target: &DueMessageDestination,
-    ) -> Result<NextStep, DueMessageDeliveryError> {
+    ) -> Result<NextServiceStep, DueMessageDeliveryError> {
         let precision = self.settings.precision_ms;
         // A slot is delivered when the next one begins, so no message is early.
         let until = complete_until - precision;
@@ -958,7 +961,9 @@ impl TimerMessageService {
                 Some((due_ms, units)) => Self::open_slot(due_ms, units, &work.progress),
                 None => {
                     let next = self.with_index(|index| Ok(index.next()))?;
-                    return Ok(next.map_or(NextStep::Idle, |next| NextStep::At(next + precision)));
+                    return Ok(next.map_or(NextServiceStep::Idle, |next| {
+                        NextServiceStep::At(next + precision)
+                    }));
                 }
             },
         };
@@ -993,7 +998,7 @@ impl TimerMessageService {
         if slot.delivered_count < slot.entries.len() {
             work.slot = Some(slot);
         }
-        delivered.map(|_| NextStep::Again)
+        delivered.map(|_| NextServiceStep::Again)
     }
 
     /// Finds the messages of a slot that must not be delivered: recalled messages and old copies.
@@ -1326,7 +1331,7 @@ impl TimerCancellations {
 /// What the thread keeps between two calls of [`TimerMessageService::step`].
 struct TimerWorkerState {
     files: TimerProgressFiles,
-    upstream_files: UpstreamTimerFiles,
+    upstream_files: ApacheTimerWheelFiles,
     /// Includes delivered messages that are not visible yet.
     progress: TimerProgress,
     /// End of the last message in the log that `progress` includes.
@@ -1388,7 +1393,7 @@ impl TimerWorkerState {
     }
 
     /// Corrects progress that belongs to a longer log than this one.
-    fn rewind_to(&mut self, end: TimerTopicEnd) {
+    fn rewind_to(&mut self, end: TimerTopicEndOffsets) {
         let offset = self.progress.queue_offset.max(self.indexed_queue_offset);
         if offset > end.queue_offset {
             tracing::warn!(

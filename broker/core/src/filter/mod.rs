@@ -5,7 +5,7 @@ pub mod sql92;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use memory::{MemoryBudget, PollReservation, SharedPollMemory};
+use memory::{LongPollMemoryReservation, MemoryBudget, SharedLongPollMemory};
 use protocol::message::{find_property, java_string_hash, property};
 use runtime::sync::RwLock;
 use smallvec::SmallVec;
@@ -44,7 +44,7 @@ pub enum SubscriptionFilter {
 #[derive(Debug)]
 pub struct ParsedFilter<T> {
     parsed: T,
-    memory: SharedPollMemory,
+    memory: SharedLongPollMemory,
 }
 
 /// Why a text is no expression of tags.
@@ -86,9 +86,9 @@ impl SubscriptionFilter {
 
     /// Counts the filter for a poll that keeps it. Returns `None` if the budget has no room.
     #[inline]
-    pub fn reserve(&self, budget: &MemoryBudget) -> Option<PollReservation> {
+    pub fn reserve(&self, budget: &MemoryBudget) -> Option<LongPollMemoryReservation> {
         match self {
-            Self::All => Some(PollReservation::default()),
+            Self::All => Some(LongPollMemoryReservation::default()),
             Self::Tags(hashes) => budget.reserve_for_poll(size_of::<i64>() * hashes.capacity()),
             Self::ManyTags(tags) | Self::ExactTags(tags) => tags.memory.reserve(budget),
             Self::Sql(expression) => expression.memory.reserve(budget),
@@ -130,7 +130,7 @@ impl TagSet {
         let bytes = lists + ALLOCATION_BYTES * names.len() + expression.len();
         Arc::new(ParsedFilter {
             parsed: Self { hashes, names },
-            memory: SharedPollMemory::new(bytes),
+            memory: SharedLongPollMemory::new(bytes),
         })
     }
 }
@@ -213,7 +213,7 @@ impl FilterCache {
                 "a consumer's SQL92 expression goes on behind its end: what begins with this word is ignored"
             );
         }
-        let memory = SharedPollMemory::new(parsed.heap_bytes());
+        let memory = SharedLongPollMemory::new(parsed.heap_bytes());
         let expression = Arc::new(ParsedFilter { parsed, memory });
         let mut known = self.filters.write();
         known.make_room(text, &expression);

@@ -68,7 +68,7 @@ enum LiteSubscriptionState {
 /// The state of some subscriptions of one client, as the state log has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct LiteSubscriptionRow {
+pub(crate) struct LiteSubscriptionStateLogRow {
     parent: String,
     group: String,
     client: String,
@@ -76,7 +76,7 @@ pub(crate) struct LiteSubscriptionRow {
     lite_topics: Vec<String>,
 }
 
-impl LiteSubscriptionRow {
+impl LiteSubscriptionStateLogRow {
     fn all(
         key: LiteClientKey<'_>,
         state: LiteSubscriptionState,
@@ -196,7 +196,7 @@ impl ReadyLiteTopics {
 }
 
 #[derive(Debug, Default)]
-struct LiteClient {
+struct LiteClientState {
     subscribed_topics: BTreeSet<Arc<str>>,
     evicted_topics: BTreeSet<Arc<str>>,
     ready: ReadyLiteTopics,
@@ -221,7 +221,7 @@ struct WildcardReadyLiteTopics {
 
 #[derive(Debug, Default)]
 struct LiteConsumerGroup {
-    clients: BTreeMap<Arc<str>, LiteClient>,
+    clients: BTreeMap<Arc<str>, LiteClientState>,
     /// The clients of each lite topic.
     subscribers: HashMap<Arc<str>, SmallVec<[Arc<str>; 1]>>,
     wildcard: Option<WildcardReadyLiteTopics>,
@@ -251,16 +251,16 @@ impl LiteConsumerGroup {
 type LiteGroupsByParent = BTreeMap<Box<str>, BTreeMap<Box<str>, LiteConsumerGroup>>;
 
 #[derive(Debug, Default)]
-struct LiteSubscriptions {
+struct LiteSubscriptionTableInner {
     parents: LiteGroupsByParent,
     client_count: usize,
     subscription_count: usize,
     eviction_count: usize,
     /// On a master: changes that the state log does not have yet, in their order.
-    unlogged_rows: Vec<LiteSubscriptionRow>,
+    unlogged_rows: Vec<LiteSubscriptionStateLogRow>,
 }
 
-impl LiteSubscriptions {
+impl LiteSubscriptionTableInner {
     fn group(&self, parent: &str, group: &str) -> Option<&LiteConsumerGroup> {
         self.parents.get(parent)?.get(group)
     }
@@ -269,18 +269,18 @@ impl LiteSubscriptions {
         self.parents.get_mut(parent)?.get_mut(group)
     }
 
-    fn client(&self, key: LiteClientKey<'_>) -> Option<&LiteClient> {
+    fn client(&self, key: LiteClientKey<'_>) -> Option<&LiteClientState> {
         self.group(key.parent_topic, key.group)?
             .clients
             .get(key.client_id)
     }
 
-    fn client_mut(&mut self, key: LiteClientKey<'_>) -> Option<&mut LiteClient> {
+    fn client_mut(&mut self, key: LiteClientKey<'_>) -> Option<&mut LiteClientState> {
         let group = self.group_mut(key.parent_topic, key.group)?;
         group.clients.get_mut(key.client_id)
     }
 
-    fn all_clients(&self) -> impl Iterator<Item = (LiteClientKey<'_>, &LiteClient)> {
+    fn all_clients(&self) -> impl Iterator<Item = (LiteClientKey<'_>, &LiteClientState)> {
         self.parents.iter().flat_map(|(parent_topic, groups)| {
             groups.iter().flat_map(move |(group, members)| {
                 members.clients.iter().map(move |(client_id, state)| {
@@ -300,7 +300,7 @@ impl LiteSubscriptions {
         if self.client(key).is_none() {
             let groups = self.parents.entry(key.parent_topic.into()).or_default();
             let clients = &mut groups.entry(key.group.into()).or_default().clients;
-            clients.insert(key.client_id.into(), LiteClient::default());
+            clients.insert(key.client_id.into(), LiteClientState::default());
             self.client_count += 1;
         }
     }
@@ -326,7 +326,7 @@ impl LiteSubscriptions {
         Some(())
     }
 
-    fn apply(&mut self, row: &LiteSubscriptionRow) -> Option<()> {
+    fn apply(&mut self, row: &LiteSubscriptionStateLogRow) -> Option<()> {
         let key = row.key();
         self.insert_client(key);
         let group = self.parents.get_mut(key.parent_topic)?.get_mut(key.group)?;
@@ -361,7 +361,7 @@ impl LiteSubscriptions {
     }
 
     /// Carries out changes of the master.
-    fn commit(&mut self, rows: Vec<LiteSubscriptionRow>) {
+    fn commit(&mut self, rows: Vec<LiteSubscriptionStateLogRow>) {
         for row in rows {
             self.apply(&row);
             self.unlogged_rows.push(row);
@@ -372,7 +372,7 @@ impl LiteSubscriptions {
     /// limit for how long [`Self::plan`] keeps the table locked.
     fn check_count(
         &self,
-        client: &LiteClient,
+        client: &LiteClientState,
         names: usize,
         rules: LiteSubscriptionRules,
     ) -> Result<(), LiteQuotaExceeded> {
@@ -395,10 +395,11 @@ impl LiteSubscriptions {
         names: &BTreeSet<String>,
         rules: LiteSubscriptionRules,
         is_owner: impl Fn(&str) -> bool,
-    ) -> Result<(Vec<LiteSubscriptionRow>, LiteSubscriptionOutcome), LiteQuotaExceeded> {
+    ) -> Result<(Vec<LiteSubscriptionStateLogRow>, LiteSubscriptionOutcome), LiteQuotaExceeded>
+    {
         use LiteSubscriptionAction::{CompleteAdd, CompleteRemove, PartialAdd, PartialRemove};
         use LiteSubscriptionState::{Ended, Evicted, Subscribed};
-        let unknown = LiteClient::default();
+        let unknown = LiteClientState::default();
         let client = self.client(key).unwrap_or(&unknown);
         let to_add = matches!(action, PartialAdd | CompleteAdd).then_some(names);
         self.check_count(client, to_add.map_or(0, BTreeSet::len), rules)?;
@@ -428,7 +429,7 @@ impl LiteSubscriptions {
         };
         let (mut added, mut outcome) = (Vec::new(), LiteSubscriptionOutcome::default());
         let group = self.group(key.parent_topic, key.group);
-        let (mut rows, mut taken_over) = (LiteSubscriptionRow::all(key, Ended, &ended), 0);
+        let (mut rows, mut taken_over) = (LiteSubscriptionStateLogRow::all(key, Ended, &ended), 0);
         for name in to_add.into_iter().flatten().map(String::as_str) {
             let eviction = |client_id: Arc<str>, connection_id| LiteEvictionNotice {
                 client_id,
@@ -459,7 +460,7 @@ impl LiteSubscriptions {
                 let state = if has_room { Evicted } else { Ended };
                 let client_id = &**other;
                 let other_key = LiteClientKey { client_id, ..key };
-                rows.extend(LiteSubscriptionRow::all(other_key, state, [name]));
+                rows.extend(LiteSubscriptionStateLogRow::all(other_key, state, [name]));
                 outcome
                     .evictions
                     .push(eviction(client_id.into(), connection));
@@ -480,7 +481,7 @@ impl LiteSubscriptions {
         if more > taken_over && self.subscription_count + more - taken_over > rules.broker_quota {
             return Err(LiteQuotaExceeded::Broker(rules.broker_quota));
         }
-        rows.extend(LiteSubscriptionRow::all(key, Subscribed, added));
+        rows.extend(LiteSubscriptionStateLogRow::all(key, Subscribed, added));
         outcome.is_changed = !rows.is_empty();
         Ok((rows, outcome))
     }
@@ -488,7 +489,7 @@ impl LiteSubscriptions {
 
 /// See the description of this module.
 pub struct LiteSubscriptionTable {
-    table: Mutex<LiteSubscriptions>,
+    table: Mutex<LiteSubscriptionTableInner>,
     /// False while the table is empty, so that new messages need not lock it.
     has_entries: AtomicBool,
     clock: Arc<dyn Clock>,
@@ -505,7 +506,7 @@ impl LiteSubscriptionTable {
     }
 
     /// For all changes that may add or remove clients.
-    fn update<T>(&self, change: impl FnOnce(&mut LiteSubscriptions) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut LiteSubscriptionTableInner) -> T) -> T {
         let mut table = self.table.lock();
         let result = change(&mut table);
         self.has_entries
@@ -581,7 +582,7 @@ impl LiteSubscriptionTable {
                         .iter()
                         .chain(&client.evicted_topics);
                     let ended = LiteSubscriptionState::Ended;
-                    rows.extend(LiteSubscriptionRow::all(key, ended, names));
+                    rows.extend(LiteSubscriptionStateLogRow::all(key, ended, names));
                     gone.push([key.parent_topic, key.group, key.client_id].map(str::to_owned));
                 }
             }
@@ -836,23 +837,23 @@ impl LiteSubscriptionTable {
         !self.table.lock().unlogged_rows.is_empty()
     }
 
-    pub(crate) fn take_unlogged(&self) -> Vec<LiteSubscriptionRow> {
+    pub(crate) fn take_unlogged(&self) -> Vec<LiteSubscriptionStateLogRow> {
         std::mem::take(&mut self.table.lock().unlogged_rows)
     }
 
     /// The rows of a snapshot. They include the changes that are not logged.
-    pub(crate) fn snapshot_rows(&self) -> Vec<LiteSubscriptionRow> {
+    pub(crate) fn snapshot_rows(&self) -> Vec<LiteSubscriptionStateLogRow> {
         use LiteSubscriptionState::{Evicted, Subscribed};
         let mut table = self.table.lock();
         table.unlogged_rows.clear();
         let mut rows = Vec::new();
         for (key, client) in table.all_clients() {
-            rows.extend(LiteSubscriptionRow::all(
+            rows.extend(LiteSubscriptionStateLogRow::all(
                 key,
                 Evicted,
                 &client.evicted_topics,
             ));
-            rows.extend(LiteSubscriptionRow::all(
+            rows.extend(LiteSubscriptionStateLogRow::all(
                 key,
                 Subscribed,
                 &client.subscribed_topics,
@@ -862,10 +863,10 @@ impl LiteSubscriptionTable {
     }
 
     /// Applies rows of the log. Those of a snapshot replace the table.
-    pub(crate) fn apply_logged(&self, rows: &[LiteSubscriptionRow], is_snapshot: bool) {
+    pub(crate) fn apply_logged(&self, rows: &[LiteSubscriptionStateLogRow], is_snapshot: bool) {
         self.update(|table| {
             if is_snapshot {
-                *table = LiteSubscriptions::default();
+                *table = LiteSubscriptionTableInner::default();
             }
             for row in rows {
                 table.apply(row);

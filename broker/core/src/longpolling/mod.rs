@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
 use std::time::Duration;
 
-use memory::PollReservation;
+use memory::LongPollMemoryReservation;
 use protocol::SerializeType;
-use protocol::command::DetachedReplyTarget;
+use protocol::command::OwnedResponseCorrelation;
 use remoting::Connection;
 use runtime::sync::Mutex;
 use smallvec::SmallVec;
@@ -28,7 +28,7 @@ use tokio::time::Instant;
 pub use self::pops::{SuspendedPopCriteria, SuspendedPopGuard};
 use crate::filter::SubscriptionFilter;
 use crate::metadata::topic::Topic;
-use crate::quota::{PollQuotaSlots, QuotaExceeded, QuotaLimiter, RequestQuotas};
+use crate::quota::{LongPollQuotaPermits, QuotaExceeded, QuotaLimiter, RequestQuotas};
 
 /// A waiting pop in [`PullRequestHoldService::suspended_count`]; pulls count one. So the thread
 /// that has new messages reads only one number to see that nobody waits.
@@ -62,7 +62,7 @@ pub struct ValidatedPullRequest {
     /// The filter of the subscription.
     pub filter: SubscriptionFilter,
     /// Counts the filter in the memory budget.
-    pub filter_memory: PollReservation,
+    pub filter_memory: LongPollMemoryReservation,
     /// How long it may wait for a message.
     pub suspend_timeout: Option<Duration>,
     /// Broker ids that the response suggests for the next pull:
@@ -71,7 +71,7 @@ pub struct ValidatedPullRequest {
     /// The quota of the consumer's user.
     pub user_quota: Option<Arc<QuotaLimiter>>,
     /// Set from its first wait on.
-    pub quota_slots: Option<PollQuotaSlots>,
+    pub quota_slots: Option<LongPollQuotaPermits>,
 }
 
 impl ValidatedPullRequest {
@@ -89,8 +89,8 @@ impl ValidatedPullRequest {
     }
 
     /// What the response repeats from the request.
-    pub fn reply_key(&self) -> DetachedReplyTarget {
-        DetachedReplyTarget {
+    pub fn reply_key(&self) -> OwnedResponseCorrelation {
+        OwnedResponseCorrelation {
             opaque: self.opaque,
             serialize_type: self.serialize_type,
             oneway: false,

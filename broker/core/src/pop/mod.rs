@@ -25,7 +25,7 @@ use runtime::sync::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
 use self::queue::{AutoRenewConsumerId, PopBatchId, QueuePopLeases};
-use self::record::PopLeaseEntry;
+use self::record::PopLeaseRecordEntry;
 use crate::service::ServiceSignal;
 
 /// Where a popped message is stored.
@@ -84,17 +84,17 @@ impl PopQueueId {
 
 /// What one group has popped from one topic, or from the queue of one lite topic.
 #[derive(Debug)]
-pub struct GroupTopicPopLeases {
+pub struct TopicPopLeases {
     /// The consumer group.
     pub group: Box<str>,
     /// The topic.
     pub topic: Box<str>,
-    lease_queues: Mutex<PopLeaseQueues>,
+    lease_queues: Mutex<TopicPopLeasesInner>,
 }
 
-/// The queues of a [`GroupTopicPopLeases`].
+/// The queues of a [`TopicPopLeases`].
 #[derive(Debug, Default)]
-pub struct PopLeaseQueues {
+pub struct TopicPopLeasesInner {
     /// The leases by queue. A queue that nobody has popped from is missing.
     pub queues: BTreeMap<PopQueueId, QueuePopLeases>,
     /// Queues that a thread reads from disk at the moment, without the lock.
@@ -107,17 +107,17 @@ pub struct PopLeaseQueues {
     closed: bool,
 }
 
-impl PopLeaseQueues {
+impl TopicPopLeasesInner {
     /// Whether [`QueuePopLeases::is_idle`] holds for all queues.
     pub fn is_idle(&self) -> bool {
         self.queues.values().all(QueuePopLeases::is_idle)
     }
 }
 
-impl GroupTopicPopLeases {
+impl TopicPopLeases {
     /// Locks the book. Returns `None` if it is no longer used, because the leases must be read
     /// again from the log.
-    pub fn lock(&self) -> Option<MutexGuard<'_, PopLeaseQueues>> {
+    pub fn lock(&self) -> Option<MutexGuard<'_, TopicPopLeasesInner>> {
         Some(self.lease_queues.lock()).filter(|lease_queues| !lease_queues.closed)
     }
 }
@@ -137,7 +137,7 @@ pub struct AutoRenewedPopBatch {
     pub invisible_until_ms: i64,
 }
 
-type AutoRenewedPopBatchesByHolder = HashMap<AutoRenewConsumerId, Vec<AutoRenewedPopBatch>>;
+type AutoRenewedPopBatchesByConsumer = HashMap<AutoRenewConsumerId, Vec<AutoRenewedPopBatch>>;
 
 /// Leases while they are being read from the log.
 #[derive(Debug, Default)]
@@ -152,10 +152,10 @@ impl PopLeaseTableLoader {
         mut applies: impl FnMut(&str, &str, PopQueueId) -> bool,
     ) -> Result<(), record::MalformedPopLeaseRecord> {
         record::read(body, |entry| match entry {
-            PopLeaseEntry::GroupCleared(cleared) => {
+            PopLeaseRecordEntry::GroupCleared(cleared) => {
                 self.0.retain(|(group, _), _| **group != *cleared)
             }
-            PopLeaseEntry::Change {
+            PopLeaseRecordEntry::Change {
                 group,
                 topic,
                 queue,
@@ -182,25 +182,25 @@ impl PopLeaseTableLoader {
 }
 
 /// Sorted, so that the same requests always lead to the same log.
-type PopLeasesByGroup = BTreeMap<Box<str>, BTreeMap<Box<str>, Arc<GroupTopicPopLeases>>>;
+type PopLeasesByConsumerGroup = BTreeMap<Box<str>, BTreeMap<Box<str>, Arc<TopicPopLeases>>>;
 
 /// All leases of this broker.
 #[derive(Debug)]
 pub struct PopLeaseTable {
     /// By group, then by topic.
-    table: RwLock<PopLeasesByGroup>,
+    table: RwLock<PopLeasesByConsumerGroup>,
     /// Whether the leases were read from the log.
     is_loaded: watch::Sender<bool>,
     /// Incremented each time the table is cleared. Leases that were read for an earlier value are
     /// ignored.
     generation: Mutex<u64>,
     /// Batches that were read from the log, until their holders are back.
-    unclaimed_batches: Mutex<AutoRenewedPopBatchesByHolder>,
+    unclaimed_batches: Mutex<AutoRenewedPopBatchesByConsumer>,
     /// Whether there are too many leases.
     is_full: AtomicBool,
     /// The state of [`Self::next_random`].
     rng_state: AtomicU64,
-    alarm: Mutex<PopReviveAlarm>,
+    revive_timer: Mutex<PopReviveWakeupTimer>,
     signal: Arc<ServiceSignal>,
 }
 
@@ -213,7 +213,7 @@ impl Default for PopLeaseTable {
             unclaimed_batches: Mutex::default(),
             is_full: AtomicBool::new(false),
             rng_state: AtomicU64::new(0),
-            alarm: Mutex::default(),
+            revive_timer: Mutex::default(),
             signal: Arc::default(),
         }
     }
@@ -221,7 +221,7 @@ impl Default for PopLeaseTable {
 
 /// When the service that revives messages has its next step.
 #[derive(Debug, Default)]
-struct PopReviveAlarm {
+struct PopReviveWakeupTimer {
     /// In ms since 1970.
     due_ms: i64,
     /// False while the service looks for leases that have ended.
@@ -230,14 +230,14 @@ struct PopReviveAlarm {
 
 impl PopLeaseTable {
     /// What this group has popped from this topic.
-    pub fn open(&self, group: &str, topic: &str) -> Arc<GroupTopicPopLeases> {
+    pub fn open(&self, group: &str, topic: &str) -> Arc<TopicPopLeases> {
         if let Some(known) = self.find(group, topic) {
             return known;
         }
         let mut table = self.table.write();
         let topics = table.entry(group.into()).or_default();
         let new = || {
-            Arc::new(GroupTopicPopLeases {
+            Arc::new(TopicPopLeases {
                 group: group.into(),
                 topic: topic.into(),
                 lease_queues: Mutex::default(),
@@ -247,13 +247,13 @@ impl PopLeaseTable {
     }
 
     /// The same if the group has popped from the topic.
-    pub fn find(&self, group: &str, topic: &str) -> Option<Arc<GroupTopicPopLeases>> {
+    pub fn find(&self, group: &str, topic: &str) -> Option<Arc<TopicPopLeases>> {
         let table = self.table.read();
         table.get(group)?.get(topic).cloned()
     }
 
     /// All groups and topics.
-    pub fn all(&self) -> Vec<Arc<GroupTopicPopLeases>> {
+    pub fn all(&self) -> Vec<Arc<TopicPopLeases>> {
         let table = self.table.read();
         table.values().flat_map(BTreeMap::values).cloned().collect()
     }
@@ -262,8 +262,8 @@ impl PopLeaseTable {
     /// say everything.
     pub fn remove_if(
         &self,
-        topic_leases: &GroupTopicPopLeases,
-        is_done: impl FnOnce(&PopLeaseQueues) -> bool,
+        topic_leases: &TopicPopLeases,
+        is_done: impl FnOnce(&TopicPopLeasesInner) -> bool,
     ) {
         let mut table = self.table.write();
         let mut lease_queues = topic_leases.lease_queues.lock();
@@ -279,12 +279,12 @@ impl PopLeaseTable {
     }
 
     /// [`Self::remove_if`] no message is on lease.
-    pub fn remove_if_idle(&self, topic_leases: &GroupTopicPopLeases) {
+    pub fn remove_if_idle(&self, topic_leases: &TopicPopLeases) {
         if topic_leases
             .lock()
             .is_some_and(|lease_queues| lease_queues.is_idle())
         {
-            self.remove_if(topic_leases, PopLeaseQueues::is_idle);
+            self.remove_if(topic_leases, TopicPopLeasesInner::is_idle);
         }
     }
 
@@ -293,7 +293,7 @@ impl PopLeaseTable {
         // Leases that are being read may include these queues, so they are read again.
         *self.generation.lock() += 1;
         for topic_leases in self.all() {
-            let GroupTopicPopLeases {
+            let TopicPopLeases {
                 group,
                 topic,
                 lease_queues,
@@ -346,7 +346,7 @@ impl PopLeaseTable {
         if *current != generation {
             return false;
         }
-        let mut unclaimed = AutoRenewedPopBatchesByHolder::new();
+        let mut unclaimed = AutoRenewedPopBatchesByConsumer::new();
         for (group, topic, queue, leases) in reading.queues() {
             for (holder, batch) in leases.prolong_held(held_until) {
                 unclaimed
@@ -361,14 +361,14 @@ impl PopLeaseTable {
                     });
             }
         }
-        let mut table = PopLeasesByGroup::new();
+        let mut table = PopLeasesByConsumerGroup::new();
         for ((group, topic), queues) in reading.0 {
-            let topic_leases = GroupTopicPopLeases {
+            let topic_leases = TopicPopLeases {
                 group: group.clone(),
                 topic: topic.clone(),
-                lease_queues: Mutex::new(PopLeaseQueues {
+                lease_queues: Mutex::new(TopicPopLeasesInner {
                     queues,
-                    ..PopLeaseQueues::default()
+                    ..TopicPopLeasesInner::default()
                 }),
             };
             let topics = table.entry(group).or_default();
@@ -432,7 +432,7 @@ impl PopLeaseTable {
 
     /// Tells that service that a lease ends at this time.
     pub fn schedule_expiry(&self, until: i64) {
-        let mut alarm = self.alarm.lock();
+        let mut alarm = self.revive_timer.lock();
         if until < alarm.due_ms {
             alarm.due_ms = until;
             if alarm.is_armed {
@@ -444,12 +444,12 @@ impl PopLeaseTable {
     /// Calls `scan`, which returns when the next lease ends. Returns that time, or an earlier one
     /// that was scheduled meanwhile.
     pub fn next_expiry(&self, scan: impl FnOnce() -> i64) -> i64 {
-        *self.alarm.lock() = PopReviveAlarm {
+        *self.revive_timer.lock() = PopReviveWakeupTimer {
             due_ms: i64::MAX,
             is_armed: false,
         };
         let next = scan();
-        let mut alarm = self.alarm.lock();
+        let mut alarm = self.revive_timer.lock();
         (alarm.due_ms, alarm.is_armed) = (alarm.due_ms.min(next), true);
         alarm.due_ms
     }

@@ -48,7 +48,7 @@ mod flag {
 
 /// An entry of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PopLeaseEntry<'a> {
+pub enum PopLeaseRecordEntry<'a> {
     /// A change of one queue's leases.
     Change {
         group: &'a str,
@@ -89,13 +89,13 @@ impl PopLeaseRecordWriter {
         std::mem::take(&mut self.body)
     }
 
-    /// Appends [`PopLeaseEntry::GroupCleared`].
+    /// Appends [`PopLeaseRecordEntry::GroupCleared`].
     pub fn push_group_cleared(&mut self, group: &str) {
         self.begin_entry(entry_type::GROUP_CLEARED);
         self.text(group);
     }
 
-    /// Appends [`PopLeaseEntry::Change`].
+    /// Appends [`PopLeaseRecordEntry::Change`].
     pub fn push(&mut self, group: &str, topic: &str, queue: PopQueueId, change: &PopLeaseChange) {
         let is_same = |(g, t): &(Box<str>, Box<str>)| **g == *group && **t == *topic;
         if self.last_group_topic.as_ref().is_some_and(is_same) {
@@ -185,7 +185,7 @@ fn count(entries: usize) -> u8 {
 /// At the first entry that cannot be read.
 pub fn read<'a>(
     body: &'a [u8],
-    mut each: impl FnMut(PopLeaseEntry<'a>),
+    mut each: impl FnMut(PopLeaseRecordEntry<'a>),
 ) -> Result<(), MalformedPopLeaseRecord> {
     let mut fields = PopLeaseRecordReader(body);
     if fields.byte()? != VERSION {
@@ -197,7 +197,7 @@ pub fn read<'a>(
             entry_type::SAME_NAMES => {}
             entry_type::NEW_NAMES => (group, topic) = (fields.name()?, fields.name()?),
             entry_type::GROUP_CLEARED => {
-                each(PopLeaseEntry::GroupCleared(fields.name()?));
+                each(PopLeaseRecordEntry::GroupCleared(fields.name()?));
                 continue;
             }
             _ => return Err(MalformedPopLeaseRecord),
@@ -220,7 +220,7 @@ pub fn read<'a>(
             },
             _ => return Err(MalformedPopLeaseRecord),
         };
-        each(PopLeaseEntry::Change {
+        each(PopLeaseRecordEntry::Change {
             group,
             topic,
             queue: PopQueueId { topic_kind, id },

@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use super::queue::*;
-use super::record::{MalformedPopLeaseRecord, PopLeaseEntry, PopLeaseRecordWriter, read};
+use super::record::{MalformedPopLeaseRecord, PopLeaseRecordEntry, PopLeaseRecordWriter, read};
 use super::*;
 
 const TOPIC: PopQueueId = PopQueueId {
@@ -217,13 +217,15 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
     let body = writer.take();
     let mut found = Vec::new();
     assert_eq!(read(&body, |entry| found.push(entry)), Ok(()));
-    assert_eq!(found.pop(), Some(PopLeaseEntry::GroupCleared("G")));
-    let expected = changes.map(|(group, topic, queue, change)| PopLeaseEntry::Change {
-        group,
-        topic,
-        queue,
-        change,
-    });
+    assert_eq!(found.pop(), Some(PopLeaseRecordEntry::GroupCleared("G")));
+    let expected = changes.map(
+        |(group, topic, queue, change)| PopLeaseRecordEntry::Change {
+            group,
+            topic,
+            queue,
+            change,
+        },
+    );
     assert_eq!(found, expected);
     assert!(writer.is_empty());
     for cut in 1..body.len() {
@@ -236,7 +238,7 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
         damaged[at] ^= 0x95;
         let mut queue = QueuePopLeases::default();
         let _ = read(&damaged, |entry| {
-            if let PopLeaseEntry::Change { change, .. } = entry {
+            if let PopLeaseRecordEntry::Change { change, .. } = entry {
                 queue.apply(&change);
             }
         });

@@ -177,9 +177,9 @@ impl Drop for QuotaPermit {
 /// The places of one connection in the quotas of its users and topics. It is dropped with the
 /// connection.
 #[derive(Debug, Default)]
-pub struct ConnectionQuotaSlots(Mutex<Vec<QuotaPermit>>);
+pub struct ConnectionQuotaPermits(Mutex<Vec<QuotaPermit>>);
 
-impl ConnectionQuotaSlots {
+impl ConnectionQuotaPermits {
     /// Frees the places before the value is dropped.
     pub fn release(&self) {
         self.0.lock().clear();
@@ -188,7 +188,7 @@ impl ConnectionQuotaSlots {
 
 /// The places of a waiting poll in the quotas of its user and its topic.
 #[derive(Debug)]
-pub struct PollQuotaSlots {
+pub struct LongPollQuotaPermits {
     _slots: [Option<QuotaPermit>; 2],
 }
 
@@ -221,7 +221,7 @@ impl<'a> RequestQuotas<'a> {
 
     /// Counts the connection, if it is not counted yet.
     #[inline]
-    pub fn admit_connection(self, slots: &ConnectionQuotaSlots) -> Result<(), QuotaExceeded> {
+    pub fn admit_connection(self, slots: &ConnectionQuotaPermits) -> Result<(), QuotaExceeded> {
         let limited = |limiter: Option<&'a QuotaLimiter>| {
             Some((limiter?, limiter?.quota.get(QuotaKind::Connections)?))
         };
@@ -305,7 +305,7 @@ impl<'a> RequestQuotas<'a> {
     }
 
     /// Counts a poll that waits, for messages or for its quota.
-    pub fn admit_waiting_poll(self) -> Result<PollQuotaSlots, QuotaExceeded> {
+    pub fn admit_waiting_poll(self) -> Result<LongPollQuotaPermits, QuotaExceeded> {
         let take = |limiter: &QuotaLimiter| {
             let limit = limiter.quota.get(QuotaKind::WaitingPolls);
             let limit = limit.map_or(MAX_WAITING_POLLS, u64::from);
@@ -313,7 +313,7 @@ impl<'a> RequestQuotas<'a> {
         };
         let user = self.user.map(take).transpose()?;
         let topic = self.topic.map(take).transpose()?;
-        Ok(PollQuotaSlots {
+        Ok(LongPollQuotaPermits {
             _slots: [user, topic],
         })
     }

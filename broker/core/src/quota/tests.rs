@@ -87,7 +87,7 @@ fn connections_and_polls_count_until_they_end_also_after_a_change_of_the_quota()
         user: Some(&user),
         ..of_topic(&topic)
     };
-    let [first, second] = [(); 2].map(|()| ConnectionQuotaSlots::default());
+    let [first, second] = [(); 2].map(|()| ConnectionQuotaPermits::default());
     both.admit_connection(&first).unwrap();
     both.admit_connection(&first).unwrap();
     let poll = both.admit_waiting_poll().unwrap();

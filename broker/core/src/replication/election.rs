@@ -50,11 +50,11 @@ pub enum HeartbeatError {
 #[derive(Debug)]
 pub struct ControllerModeReplicaState {
     replica: Mutex<ReplicaFailoverStateMachine>,
-    contact: Mutex<ControllerContact>,
+    contact: Mutex<ControllerHeartbeatStatus>,
 }
 
 #[derive(Debug, Default)]
-struct ControllerContact {
+struct ControllerHeartbeatStatus {
     answered_at: Option<Duration>,
     error: Option<HeartbeatError>,
 }

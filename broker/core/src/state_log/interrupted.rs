@@ -9,13 +9,13 @@ use store::{MessageStore, ReadError};
 
 /// The first record of a batch of due messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct DueBatchIntent {
+pub(super) struct DelayedDeliveryIntentRecord {
     pub(super) phy_offset: u64,
     /// Where the waiting messages are whose copies follow, in the same order.
     pub(super) source_phy_offsets: Vec<u64>,
 }
 
-impl DueBatchIntent {
+impl DelayedDeliveryIntentRecord {
     /// Those of the sources whose copies are in the log.
     pub(super) fn delivered(&self, store: &MessageStore) -> Result<&[u64], ReadError> {
         let Some(intent) = store.record_at_known(self.phy_offset)? else {

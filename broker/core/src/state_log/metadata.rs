@@ -11,7 +11,7 @@ use protocol::body::{DataVersion, TopicConfig};
 use serde::Serialize;
 
 use super::record::{MergedMetadataChanges, StateLogRow};
-use super::user_cipher::UserCipher;
+use super::user_cipher::UserRecordCipher;
 use crate::access::users::User;
 use crate::metadata::changes::{MetadataChange, UnloggedMetadataChanges, UserChanges, json_size};
 use crate::metadata::subscription::SubscriptionGroupManager;
@@ -26,9 +26,9 @@ pub struct StateLogMetadataManagers {
     /// The changes of these three.
     pub unlogged: Arc<UnloggedMetadataChanges>,
     /// Without it, users are not logged.
-    pub user_cipher: Option<UserCipher>,
+    pub user_cipher: Option<UserRecordCipher>,
     /// Only decrypts, while the brokers' password changes.
-    pub other_user_cipher: Option<UserCipher>,
+    pub other_user_cipher: Option<UserRecordCipher>,
 }
 
 /// The users of the newest snapshot and of the changes behind it.
@@ -129,7 +129,7 @@ impl StateLogMetadataManagers {
     }
 
     fn decrypt_users(&self, row: &str, logged: &mut StateLogUserTable) {
-        let open = |cipher: &Option<UserCipher>| cipher.as_ref()?.open(row);
+        let open = |cipher: &Option<UserRecordCipher>| cipher.as_ref()?.open(row);
         let opened = open(&self.user_cipher);
         logged.has_rows_of_other_key |= opened.is_none();
         let Some(changes) = opened.or_else(|| open(&self.other_user_cipher)) else {

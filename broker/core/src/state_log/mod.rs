@@ -34,12 +34,12 @@ use store::{Clock, MessageStore};
 
 use self::deletion::PendingTopicDeletion;
 pub use self::escaped::EscapedMessageOffsets;
-use self::interrupted::DueBatchIntent;
+use self::interrupted::DelayedDeliveryIntentRecord;
 pub use self::metadata::StateLogMetadataManagers;
 use self::metadata::StateLogUserTable;
 use self::record::StateRecordKind;
 pub use self::record::{DelayedDeliveryProgress, StateRecordError};
-pub use self::user_cipher::UserCipher;
+pub use self::user_cipher::UserRecordCipher;
 use crate::client::rebalance_lock::RebalanceLockManager;
 use crate::lite::LiteSubscriptionTable;
 use crate::metadata::offset::ConsumerOffsetManager;
@@ -111,7 +111,7 @@ struct StateLogInner {
     /// The part of `progress` that is in the log.
     logged_progress: DelayedDeliveryProgress,
     /// The last applied record, if it begins a batch of due messages.
-    open_delivery: Option<DueBatchIntent>,
+    open_delivery: Option<DelayedDeliveryIntentRecord>,
     /// Empty on the writer.
     users: StateLogUserTable,
     /// End of the last appended record with topics, groups or users; `None` if changes were taken

@@ -11,11 +11,11 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use store::{LightQueueMap, ReadError, TimerProgress};
 
-use super::interrupted::DueBatchIntent;
-use crate::client::rebalance_lock::QueueLockRow;
-use crate::lite::LiteSubscriptionRow;
+use super::interrupted::DelayedDeliveryIntentRecord;
+use crate::client::rebalance_lock::QueueLockStateLogRow;
+use crate::lite::LiteSubscriptionStateLogRow;
 use crate::metadata::changes::SubscriptionGroupRow;
-use crate::metadata::offset::{ConsumerOffsetRow, LoggedOffsetTable};
+use crate::metadata::offset::{ConsumerOffsetStateLogRow, StateLogOffsetTable};
 
 const VERSION: u8 = 3;
 /// The body of a record that says nothing to the state.
@@ -56,9 +56,9 @@ pub(super) enum StateLogRow {
     Topics(Vec<TopicConfig>),
     /// Created or changed consumer groups.
     Groups(Vec<SubscriptionGroupRow>),
-    /// Users, encrypted by [`super::UserCipher`].
+    /// Users, encrypted by [`super::UserRecordCipher`].
     Users(String),
-    Offsets(ConsumerOffsetRow),
+    Offsets(ConsumerOffsetStateLogRow),
     RequestMode(SetMessageRequestModeRequestBody),
     /// Messages of the level below this queue offset are delivered.
     DelayLevel {
@@ -66,7 +66,7 @@ pub(super) enum StateLogRow {
         offset: i64,
     },
     Timers(TimerProgress),
-    /// See [`DueBatchIntent::source_phy_offsets`].
+    /// See [`DelayedDeliveryIntentRecord::source_phy_offsets`].
     Delivering(Vec<u64>),
     /// Only in snapshots: positions of waiting messages that are delivered, although the progress
     /// may not include them.
@@ -95,8 +95,8 @@ pub(super) enum StateLogRow {
         group: String,
         offsets: LightQueueOffsets,
     },
-    QueueLock(QueueLockRow),
-    LiteSubscriptions(LiteSubscriptionRow),
+    QueueLock(QueueLockStateLogRow),
+    LiteSubscriptions(LiteSubscriptionStateLogRow),
     /// The last row of a snapshot.
     SnapshotEnd {
         /// Queue offset of the snapshot's first record.
@@ -316,15 +316,15 @@ pub(super) struct MergedStateChanges {
     pub(super) metadata: MergedMetadataChanges,
     /// Encrypted changes of users, in their order.
     pub(super) encrypted_users: Vec<String>,
-    pub(super) offsets: LoggedOffsetTable,
+    pub(super) offsets: StateLogOffsetTable,
     pub(super) request_modes: Vec<SetMessageRequestModeRequestBody>,
     /// Changes of locks, in their order.
-    pub(super) locks: Vec<QueueLockRow>,
+    pub(super) locks: Vec<QueueLockStateLogRow>,
     /// Changes of subscriptions to lite topics, in their order.
-    pub(super) lite: Vec<LiteSubscriptionRow>,
+    pub(super) lite: Vec<LiteSubscriptionStateLogRow>,
     pub(super) progress: DelayedDeliveryProgress,
     /// The last row, if it begins a batch of due messages.
-    pub(super) open_delivery: Option<DueBatchIntent>,
+    pub(super) open_delivery: Option<DelayedDeliveryIntentRecord>,
     /// See [`StateLogRow::Delivered`].
     pub(super) delivered_phy_offsets: Vec<u64>,
     /// Position of the last record with a [barrier](StateLogRow::is_barrier).
@@ -348,7 +348,7 @@ impl MergedStateChanges {
         match row {
             StateLogRow::Delivering(source_phy_offsets) => {
                 let phy_offset = record_position;
-                self.open_delivery = Some(DueBatchIntent {
+                self.open_delivery = Some(DelayedDeliveryIntentRecord {
                     phy_offset,
                     source_phy_offsets,
                 });
@@ -416,7 +416,7 @@ mod tests {
     #[test]
     fn the_encoding_is_stable() {
         let rows = [
-            StateLogRow::Offsets(ConsumerOffsetRow {
+            StateLogRow::Offsets(ConsumerOffsetStateLogRow {
                 group: "G".to_owned(),
                 topic: "T".to_owned(),
                 queues: vec![(0, Some(5)), (1, None)],
@@ -426,7 +426,7 @@ mod tests {
                 topic: "T".to_owned(),
                 position: None,
             },
-            StateLogRow::QueueLock(QueueLockRow {
+            StateLogRow::QueueLock(QueueLockStateLogRow {
                 group: "G".to_owned(),
                 queue: protocol::body::MessageQueue::new("T", "b", 1),
                 client_id: Some("c".to_owned()),

@@ -16,9 +16,9 @@ use crate::metadata::changes::UserChanges;
 const KEY_INFO: &[u8] = b"rocketcluster state log users 1";
 
 /// See the description of this module.
-pub struct UserCipher(LessSafeKey);
+pub struct UserRecordCipher(LessSafeKey);
 
-impl UserCipher {
+impl UserRecordCipher {
     /// The cipher of all brokers with these `innerClientAuthenticationCredentials`; `None` if the
     /// secret is empty.
     pub fn new(credentials: &Credentials) -> Option<Self> {
@@ -56,8 +56,8 @@ mod tests {
     use super::*;
     use crate::access::users::User;
 
-    fn cipher(secret: &str) -> Option<UserCipher> {
-        UserCipher::new(&Credentials {
+    fn cipher(secret: &str) -> Option<UserRecordCipher> {
+        UserRecordCipher::new(&Credentials {
             access_key: "broker".to_owned(),
             secret_key: secret.to_owned(),
             security_token: None,

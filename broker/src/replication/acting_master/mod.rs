@@ -19,11 +19,11 @@ use admin::AdminClient;
 use broker_core::BrokerState;
 use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::node::role::ReplicaRole;
-use broker_core::service::{NextStep, Service, ServiceSignal};
+use broker_core::service::{NextServiceStep, Service, ServiceSignal};
 use remoting::RemotingClient;
 
 use self::rule::{
-    ActingMasterDecision, ActingMasterInputs, BrokerGroupMembers, MasterAbsenceTracker,
+    ActingMasterDecision, ActingMasterInputs, BrokerAddressesById, MasterAbsenceTracker,
 };
 use self::sender::EscapeSender;
 use crate::master_services::MasterServices;
@@ -49,7 +49,7 @@ impl Service for ActingMaster {
         self.state.acting_master.signal()
     }
 
-    fn step(&mut self) -> NextStep {
+    fn step(&mut self) -> NextServiceStep {
         let view = self.view();
         let members = || Self::members(&self.state, &self.namesrv_client);
         match self.tracker.step(&view, members) {
@@ -57,7 +57,7 @@ impl Service for ActingMaster {
             ActingMasterDecision::End => self.end(),
             ActingMasterDecision::GoOn => {}
         }
-        NextStep::After(milliseconds(
+        NextServiceStep::After(milliseconds(
             self.state.node.config().broker_heartbeat_interval,
         ))
     }
@@ -105,12 +105,12 @@ impl ActingMaster {
     }
 
     /// The members of the group according to all name servers that answer. Each may lack some.
-    fn members(state: &BrokerState, client: &RemotingClient) -> Option<BrokerGroupMembers> {
+    fn members(state: &BrokerState, client: &RemotingClient) -> Option<BrokerAddressesById> {
         let config = state.node.config();
         let admin = AdminClient::new(client.clone(), config.namesrv_addr.clone())
             .with_timeout(NAMESRV_TIMEOUT);
         state.pools.blocking.wait(async {
-            let mut found: Option<BrokerGroupMembers> = None;
+            let mut found: Option<BrokerAddressesById> = None;
             for name_server in admin.name_server_addresses().await.ok()? {
                 // Name servers of 4.x do not know the request for the members of one group (901).
                 let cluster = admin.cluster_info_of(&name_server.to_string()).await;
@@ -124,7 +124,7 @@ impl ActingMaster {
         })
     }
 
-    fn begin(&self, view: &ActingMasterInputs, mut members: BrokerGroupMembers) {
+    fn begin(&self, view: &ActingMasterInputs, mut members: BrokerAddressesById) {
         members.remove(&view.broker_id);
         let others: Vec<String> = members.into_values().collect();
         // Another slave may have acted until now.

@@ -8,7 +8,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use broker_raft::entry::{
-    HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog, RaftLogBase,
+    HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
+    RaftLogCompactionPoint,
 };
 use broker_raft::gate::{RaftProposalGate, RaftProposalRejection};
 use store::{
@@ -96,9 +97,9 @@ impl RaftCommitLog {
 }
 
 impl RaftEntryLog for RaftCommitLog {
-    fn base(&self) -> RaftLogBase {
+    fn base(&self) -> RaftLogCompactionPoint {
         let (RaftEntryId { index, term }, phy_offset) = self.store.log_start();
-        RaftLogBase {
+        RaftLogCompactionPoint {
             index,
             term,
             phy_offset,
@@ -245,7 +246,7 @@ impl RaftEntryLog for RaftCommitLog {
         Ok(())
     }
 
-    fn reset(&mut self, base: RaftLogBase) -> io::Result<()> {
+    fn reset(&mut self, base: RaftLogCompactionPoint) -> io::Result<()> {
         let entry = RaftEntryId {
             index: base.index,
             term: base.term,
@@ -269,12 +270,12 @@ impl RaftEntryLog for RaftCommitLog {
 }
 
 /// Gives each frame of the send path its place in the group's log.
-pub(super) struct RaftFrameStamper {
+pub(super) struct RaftIndexAssigner {
     pub(super) gate: Arc<RaftProposalGate>,
     pub(super) wake: Box<dyn Fn() + Send + Sync>,
 }
 
-impl RaftFrameAppendHook for RaftFrameStamper {
+impl RaftFrameAppendHook for RaftIndexAssigner {
     fn stamp(&self, entry: RaftEntryId, position: u64, len: u32) -> Result<(), PutError> {
         let stamped = self
             .gate

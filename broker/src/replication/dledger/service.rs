@@ -34,7 +34,7 @@ use store::MessageStore;
 use tokio::time::Instant;
 
 use super::health::RaftDriverWatchdog;
-use super::log::{PersistedRaftState, RaftCommitLog, RaftFrameStamper, RaftStateFile};
+use super::log::{PersistedRaftState, RaftCommitLog, RaftIndexAssigner, RaftStateFile};
 use super::peers::RaftPeerIdentities;
 use super::transport::{
     InboundRaftMessage, RaftPeerIdentity, RaftPeerTransport, RaftTransportHandler,
@@ -211,7 +211,7 @@ pub struct DLedgerHandle {
 }
 
 /// What is read before the store is opened.
-pub struct DLedgerBootstrap {
+pub struct DLedgerStartupState {
     /// The directory of the log and of the state file.
     pub directory: PathBuf,
     /// A position up to which the log is committed.
@@ -227,13 +227,13 @@ pub fn prepare(
     config: &DLedgerConfig,
     directory: PathBuf,
     bind: SocketAddr,
-) -> io::Result<DLedgerBootstrap> {
+) -> io::Result<DLedgerStartupState> {
     debug_assert!(config.peers.contains_key(&config.self_id));
     let (listener, _) = remoting::listen::bind(bind)?;
     store::ensure_private_dir(&directory)?;
     let raft_state = RaftStateFile::load(&directory)?;
     let is_restored_backup = raft_state.is_none() && directory.join(store::RESTORED).exists();
-    Ok(DLedgerBootstrap {
+    Ok(DLedgerStartupState {
         directory,
         committed_phy_offset: match &raft_state {
             Some(saved) => saved.committed_phy_offset,
@@ -251,7 +251,7 @@ impl DLedgerHandle {
     /// Starts the member's thread.
     pub fn start(
         broker: &Arc<BrokerState>,
-        prepared: DLedgerBootstrap,
+        prepared: DLedgerStartupState,
         config: DLedgerConfig,
     ) -> io::Result<Self> {
         let store = Arc::clone(&broker.store);
@@ -260,7 +260,7 @@ impl DLedgerHandle {
         let inbox = Arc::new(RaftDriverInbox::default());
         let gate = Arc::new(RaftProposalGate::new(MAX_UNCOMMITTED_BYTES));
         let waker = Arc::clone(&inbox);
-        store.set_frame_append_hook(Arc::new(RaftFrameStamper {
+        store.set_frame_append_hook(Arc::new(RaftIndexAssigner {
             gate: Arc::clone(&gate),
             wake: Box::new(move || waker.wake()),
         }));

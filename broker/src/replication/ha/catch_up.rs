@@ -22,7 +22,7 @@ use store::{LastShutdown, MessageStore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::divergence::{self, CommitLogComparison, RemoteCommitLog, SlaveLogRelation, is_empty};
+use super::divergence::{self, CommitLogComparison, RemoteCommitLog, SlaveLogDivergence, is_empty};
 use super::error::ReplicationError;
 use super::peer::{self, HaPeerInfo};
 use super::protocol::HaStreamStart;
@@ -102,7 +102,7 @@ pub(super) fn write_marker(config: &BrokerConfig, store: &MessageStore) {
 
 /// Result of one round of requests.
 #[derive(Debug, Default)]
-struct SlaveSurvey {
+struct SlaveLogProbeResults {
     name_server_answered: bool,
     registered_slaves: usize,
     responding_slaves: usize,
@@ -121,7 +121,7 @@ struct SlaveSurvey {
 
 /// Whether the master may serve after this round. `lost`: acknowledged messages may be missing;
 /// `may_be_new`: the store is empty, and no slave is expected.
-fn may_serve(round: &SlaveSurvey, lost: bool, may_be_new: bool, sync: bool) -> bool {
+fn may_serve(round: &SlaveLogProbeResults, lost: bool, may_be_new: bool, sync: bool) -> bool {
     if round.responding_slaves > 0 {
         return true;
     }
@@ -178,7 +178,7 @@ pub(super) async fn become_master(node: &HaContext, is_sync: bool, lost: bool) {
     };
     let mut begun = Instant::now();
     let mut has_logged = false;
-    let SlaveSurvey {
+    let SlaveLogProbeResults {
         rocketcluster_slaves,
         apache_slaves,
         diverged_slaves,
@@ -326,8 +326,8 @@ pub(super) async fn registered_slaves(
 }
 
 /// One round: asks the name servers for the slaves, and the slaves for the ends of their logs.
-async fn poll_slaves(node: &HaContext) -> SlaveSurvey {
-    let mut round = SlaveSurvey::default();
+async fn poll_slaves(node: &HaContext) -> SlaveLogProbeResults {
+    let mut round = SlaveLogProbeResults::default();
     let Some(slaves) = registered_slaves(&node.broker, node.namesrv_client.clone()).await else {
         return round;
     };
@@ -350,16 +350,16 @@ async fn poll_slaves(node: &HaContext) -> SlaveSurvey {
         };
         match response {
             // A stock slave cannot return messages. It is enough that it answers.
-            Ok(SlaveLogRelation::Stock) => {
+            Ok(SlaveLogDivergence::Stock) => {
                 round.responding_slaves += 1;
                 round.apache_slaves.push(address);
             }
-            Ok(SlaveLogRelation::Diverged) => {
+            Ok(SlaveLogDivergence::Diverged) => {
                 round.responding_slaves += 1;
                 round.rocketcluster_slaves.push(address.clone());
                 round.diverged_slaves.push(address);
             }
-            Ok(SlaveLogRelation::Matching(info)) => {
+            Ok(SlaveLogDivergence::Matching(info)) => {
                 round.responding_slaves += 1;
                 round.rocketcluster_slaves.push(address.clone());
                 let ahead = round
@@ -370,7 +370,7 @@ async fn poll_slaves(node: &HaContext) -> SlaveSurvey {
                     round.longest_log_slave = Some((address, *info));
                 }
             }
-            Ok(SlaveLogRelation::Unknown(error)) => {
+            Ok(SlaveLogDivergence::Unknown(error)) => {
                 tracing::warn!(address, %error, "cannot compare the log with that of a slave");
                 round.rocketcluster_slaves.push(address.clone());
                 round.diverged_slaves.push(address);
@@ -462,12 +462,13 @@ mod tests {
 
     #[test]
     fn who_may_serve_after_a_round() {
-        let round = |name_server_answered, registered_slaves, responding_slaves| SlaveSurvey {
-            name_server_answered,
-            registered_slaves,
-            responding_slaves,
-            ..SlaveSurvey::default()
-        };
+        let round =
+            |name_server_answered, registered_slaves, responding_slaves| SlaveLogProbeResults {
+                name_server_answered,
+                registered_slaves,
+                responding_slaves,
+                ..SlaveLogProbeResults::default()
+            };
         for (round, lost, empty, sync, settled) in [
             (round(true, 0, 0), false, false, true, true),
             (round(true, 0, 0), true, false, true, false),

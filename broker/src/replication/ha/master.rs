@@ -210,7 +210,7 @@ async fn serve(node: &HaContext, stream: TcpStream, peer: SocketAddr) {
 }
 
 /// What a step of [`step`] did.
-enum HaStepOutcome {
+enum HaSocketBytesTransferred {
     Heard(usize),
     Sent(usize),
 }
@@ -220,17 +220,19 @@ async fn step(
     stream: &mut MaybeTlsStream,
     input: &mut [u8],
     unsent: &[u8],
-) -> io::Result<HaStepOutcome> {
+) -> io::Result<HaSocketBytesTransferred> {
     std::future::poll_fn(|cx| {
         let mut read = ReadBuf::new(input);
         if let Poll::Ready(done) = Pin::new(&mut *stream).poll_read(cx, &mut read) {
-            return Poll::Ready(done.map(|()| HaStepOutcome::Heard(read.filled().len())));
+            return Poll::Ready(
+                done.map(|()| HaSocketBytesTransferred::Heard(read.filled().len())),
+            );
         }
         if unsent.is_empty() {
             return Poll::Pending;
         }
         let sent = ready!(Pin::new(&mut *stream).poll_write(cx, unsent))?;
-        Poll::Ready(Ok(HaStepOutcome::Sent(sent)))
+        Poll::Ready(Ok(HaSocketBytesTransferred::Sent(sent)))
     })
     .await
 }
@@ -302,12 +304,12 @@ impl<'a> HaConnection<'a> {
                 .moved_unless(|| store.written_offset() > next);
             tokio::select! {
                 done = step(stream, &mut input, &self.send_buffer[self.sent_len..]) => match done {
-                    Ok(HaStepOutcome::Heard(0)) => return Ok(()),
-                    Ok(HaStepOutcome::Heard(n)) => match self.node.failover() {
+                    Ok(HaSocketBytesTransferred::Heard(0)) => return Ok(()),
+                    Ok(HaSocketBytesTransferred::Heard(n)) => match self.node.failover() {
                         Some(failover) => self.handle_member_reports(failover, &input[..n])?,
                         None => self.handle_reports(&input[..n])?,
                     },
-                    Ok(HaStepOutcome::Sent(n)) => {
+                    Ok(HaSocketBytesTransferred::Sent(n)) => {
                         self.sent_len += n;
                         self.last_write_at = Instant::now();
                     }

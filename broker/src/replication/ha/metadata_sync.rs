@@ -34,7 +34,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::replication::ha::divergence::{SlaveLogRelation, compare_with_slave};
+use crate::replication::ha::divergence::{SlaveLogDivergence, compare_with_slave};
 use crate::replication::ha::error::{BrokerGroupMismatch, PeerRequestError};
 use crate::replication::ha::peer::{self, EscapedMessages, HaPeerInfo};
 use crate::transaction::transaction_check::GROUP as TRANSACTION_GROUP;
@@ -794,9 +794,9 @@ pub(crate) async fn merge_slave_progress(
         .detach(broker.state_log.end_offset(), || {});
     let with_same_log = slaves.iter().map(|slave| async move {
         match compare_with_slave(broker, client, slave).await {
-            Ok(SlaveLogRelation::Stock | SlaveLogRelation::Matching(_)) => Some(slave.clone()),
-            Ok(SlaveLogRelation::Diverged) => None,
-            Ok(SlaveLogRelation::Unknown(error)) | Err(error) => {
+            Ok(SlaveLogDivergence::Stock | SlaveLogDivergence::Matching(_)) => Some(slave.clone()),
+            Ok(SlaveLogDivergence::Diverged) => None,
+            Ok(SlaveLogDivergence::Unknown(error)) | Err(error) => {
                 tracing::warn!(slave, %error, "acting without the progress of another slave");
                 None
             }

@@ -139,7 +139,7 @@ pub(super) async fn run(node: &HaContext) {
 }
 
 /// What answers at the master's main address.
-enum MasterKind {
+enum MasterImplementation {
     RocketCluster(Box<HaPeerInfo>),
     Apache,
     /// Nothing listens at the default port, and there is no name server to tell another one.
@@ -152,8 +152,8 @@ async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), Replic
     let main = find_main_address(node, target).await?;
     let (master, _) = prepare_stream(node, target, &main).await?;
     let info = match &master {
-        MasterKind::RocketCluster(info) => Some(info),
-        MasterKind::Apache | MasterKind::Unknown => None,
+        MasterImplementation::RocketCluster(info) => Some(info),
+        MasterImplementation::Apache | MasterImplementation::Unknown => None,
     };
     let address = (target.ha_address.as_ref())
         .or(info.map(|info| &info.ha_address))
@@ -167,7 +167,7 @@ async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), Replic
         return Err(ReplicationError::MasterReplaced);
     }
     record_connection(node, address, native);
-    let main = (!matches!(master, MasterKind::Unknown)).then_some(main.as_str());
+    let main = (!matches!(master, MasterImplementation::Unknown)).then_some(main.as_str());
     tokio::select! {
         ended = copy(node, &mut stream, start, None) => ended,
         () = watch_end(node, main, native) => Ok(()),
@@ -206,15 +206,18 @@ async fn prepare_stream(
     node: &HaContext,
     target: &MasterEndpoints,
     main: &str,
-) -> Result<(MasterKind, HaStreamStart), ReplicationError> {
+) -> Result<(MasterImplementation, HaStreamStart), ReplicationError> {
     let broker = &node.broker;
     let prepared = match peer::fetch_master_info(&node.client, broker, main).await {
         Ok(Some(info)) => {
             check_ha_master_address(node, main, &info).await?;
             let start = align_with_master(node, main, &info).await?;
-            (MasterKind::RocketCluster(Box::new(info)), start)
+            (MasterImplementation::RocketCluster(Box::new(info)), start)
         }
-        Ok(None) => (MasterKind::Apache, align_with_upstream(node, main).await?),
+        Ok(None) => (
+            MasterImplementation::Apache,
+            align_with_upstream(node, main).await?,
+        ),
         Err(error)
             if error.is_connection_refused()
                 && target.address.is_none()
@@ -224,7 +227,7 @@ async fn prepare_stream(
                 0 => HaStreamStart::LastFile,
                 end => HaStreamStart::At(end),
             };
-            (MasterKind::Unknown, start)
+            (MasterImplementation::Unknown, start)
         }
         Err(error) => return Err(error.into()),
     };

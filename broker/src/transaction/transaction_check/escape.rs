@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use broker_core::delay::delivery::{EscapeBridge, EscapeError, EscapeMessage};
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
-use broker_core::service::NextStep;
-use broker_core::transaction::HalfQueueOffsets;
+use broker_core::service::NextServiceStep;
+use broker_core::transaction::HalfMessageOffsetAndOrigin;
 use protocol::message::{property, remove_property};
 
 use super::{BATCH_MESSAGES, GROUP, RETRY_AFTER, TransactionCheckService};
@@ -44,13 +44,17 @@ fn outgoing<'a>(half: &HalfMessage<'a>) -> EscapeMessage<'a> {
 
 impl TransactionCheckService {
     /// One step on an acting master. `is_failing` says whether the last one has failed.
-    pub(super) fn escape_step(&self, others: &dyn EscapeBridge, is_failing: &mut bool) -> NextStep {
+    pub(super) fn escape_step(
+        &self,
+        others: &dyn EscapeBridge,
+        is_failing: &mut bool,
+    ) -> NextServiceStep {
         if !self.state.half_messages.is_loaded() && !self.read_queues() {
-            return NextStep::Retry(RETRY_AFTER);
+            return NextServiceStep::Retry(RETRY_AFTER);
         }
         let Err(reason) = self.send_open(others) else {
             *is_failing = false;
-            return NextStep::After(RETRY_INTERVAL);
+            return NextServiceStep::After(RETRY_INTERVAL);
         };
         if !std::mem::replace(is_failing, true) {
             tracing::warn!(
@@ -58,7 +62,7 @@ impl TransactionCheckService {
                 "no other master takes an open half message; it stays here until one does, or until the master is back"
             );
         }
-        NextStep::Retry(RETRY_INTERVAL)
+        NextServiceStep::Retry(RETRY_INTERVAL)
     }
 
     /// Sends every open half message once. Returns the first reason why one of them was not taken.
@@ -79,7 +83,7 @@ impl TransactionCheckService {
                     Ok(None) => {
                         tracing::warn!(offset, "an open half message is gone from the log");
                         table.finish(
-                            HalfQueueOffsets {
+                            HalfMessageOffsetAndOrigin {
                                 queue_offset: offset,
                                 origin_offset: offset,
                             },

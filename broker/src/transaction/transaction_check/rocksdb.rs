@@ -14,7 +14,7 @@ use store::{PutError, ReadError};
 
 use super::{GROUP, TransactionCheckService};
 use crate::append::half_message::{HalfMessage, op_properties};
-use crate::append::inner::{InnerMessage, append_inner, copy_of, of_broker, own_topic};
+use crate::append::inner::{BrokerProducedMessage, append_inner, copy_of, of_broker, own_topic};
 use crate::transaction::half_queue::is_of_deleted_topic;
 use crate::transaction::op_queue::positions;
 
@@ -109,7 +109,7 @@ impl TransactionCheckService {
         let properties = String::from_utf8_lossy(half.record.properties);
         let messages = [
             copy_of(&half.record, &half_topic, &properties),
-            InnerMessage {
+            BrokerProducedMessage {
                 properties: &String::from_utf8_lossy(&op),
                 ..of_broker(broker, &op_topic, &[0])
             },

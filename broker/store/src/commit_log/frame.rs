@@ -173,11 +173,11 @@ struct RaftFrameIndexInner {
     /// Position of the entry after `last_compacted`.
     start_phy_offset: u64,
     last: RaftEntryId,
-    segments: VecDeque<SegmentRaftFrames>,
+    segments: VecDeque<SegmentRaftFrameIndex>,
     recent: VecDeque<RaftFrameHeader>,
 }
 
-struct SegmentRaftFrames {
+struct SegmentRaftFrameIndex {
     base_offset: u64,
     first: RaftEntryId,
     /// Start of each frame, relative to `base_offset`. Always loaded for the last segment, for
@@ -264,7 +264,7 @@ impl RaftFrameIndex {
                     log.dir().join(file_name(base_offset)).display()
                 ))
             })?;
-            inner.segments.push_back(SegmentRaftFrames {
+            inner.segments.push_back(SegmentRaftFrameIndex {
                 base_offset,
                 first: RaftEntryId {
                     index: first.index,
@@ -347,7 +347,7 @@ impl RaftFrameIndex {
             .back()
             .is_none_or(|s| s.base_offset != base_offset)
         {
-            inner.segments.push_back(SegmentRaftFrames {
+            inner.segments.push_back(SegmentRaftFrameIndex {
                 base_offset,
                 first: id,
                 offsets: Some(Vec::new()),

@@ -331,7 +331,10 @@ impl ConsumeQueueStore {
     /// Cuts every queue at the first unit that points to `position` or beyond. Returns the start of
     /// the last record that is still in a queue.
     pub(crate) fn truncate_to(&self, position: u64) -> Result<Option<u64>, StoreError> {
-        let log_end = self.log_end.load(Ordering::Acquire).min(position);
+        let log_end = self
+            .obsolete_from_phy_offset
+            .load(Ordering::Acquire)
+            .min(position);
         let mut last_phy = None;
         self.light.truncate_to(position, self.log.min_offset())?;
         for queue in self.load_all()? {
@@ -349,7 +352,7 @@ impl ConsumeQueueStore {
                 last_phy = last_phy.max(unit.map(|u| u.phy_offset as u64));
             }
         }
-        self.set_log_end(log_end);
+        self.set_obsolete_from(log_end);
         Ok(last_phy)
     }
 

@@ -21,8 +21,8 @@ use std::sync::atomic::Ordering;
 use runtime::sync::Mutex;
 
 use self::entry::{
-    CommitLogPoint, JournalChange, JournalEntry, LightQueueHead, LightQueueUnit, MAX_ENTRY,
-    best_link, levels,
+    CommitLogOrderKey, JournalEntry, JournalEntryPayload, LightQueueHead, LightQueueUnit,
+    MAX_ENTRY, best_link, levels,
 };
 use self::journal::LightQueueJournal;
 use self::table::HeadTableSaveState;
@@ -78,7 +78,7 @@ struct LightQueueHeads {
     /// All handles, the oldest first.
     handles: VecDeque<Arc<ConsumeQueue>>,
     /// How far the log has been read.
-    dispatched_until: CommitLogPoint,
+    dispatched_until: CommitLogOrderKey,
 }
 
 #[derive(Default)]
@@ -131,11 +131,11 @@ impl LightQueueHeads {
     fn apply(&mut self, position: u64, entry: JournalEntry<'_>) {
         self.dispatched_until = entry.log_point;
         match entry.change {
-            JournalChange::Unit(unit) => self.update(entry.queue_name, |head| {
+            JournalEntryPayload::Unit(unit) => self.update(entry.queue_name, |head| {
                 head.link(position, entry.log_point, &unit);
             }),
-            JournalChange::Head(new, _) => self.update(entry.queue_name, |head| *head = new),
-            JournalChange::Progress | JournalChange::TableEnd(_) => {}
+            JournalEntryPayload::Head(new, _) => self.update(entry.queue_name, |head| *head = new),
+            JournalEntryPayload::Progress | JournalEntryPayload::TableEnd(_) => {}
         }
     }
 
@@ -166,7 +166,7 @@ impl LightQueueHeads {
 impl LightQueueHead {
     /// Adds a unit that is at this position of the journal. What it sets does not depend on what
     /// was there, so entries can be applied again to a table that has them already.
-    fn link(&mut self, position: u64, order: CommitLogPoint, unit: &LightQueueUnit) {
+    fn link(&mut self, position: u64, order: CommitLogOrderKey, unit: &LightQueueUnit) {
         if unit.is_first {
             (self.min_offset, self.min_phy_offset) = (unit.queue_offset, order.position());
         }
@@ -292,7 +292,7 @@ impl LightQueueIndex {
     /// Adds a record's unit, or removes the queue if `offset` is [`REMOVED`]. Records must come in
     /// the order of the log, and only once.
     pub(crate) fn push(&self, queue_name: &str, offset: i64, unit: CqUnit, timestamp: i64) {
-        let log_point = CommitLogPoint::at(unit.phy_offset as u64);
+        let log_point = CommitLogOrderKey::at(unit.phy_offset as u64);
         let mut heads = self.heads.lock();
         heads.dispatched_until = log_point;
         heads.update(queue_name, |head| {
@@ -317,7 +317,7 @@ impl LightQueueIndex {
                 let entry = JournalEntry {
                     log_point,
                     queue_name,
-                    change: JournalChange::Unit(LightQueueUnit {
+                    change: JournalEntryPayload::Unit(LightQueueUnit {
                         queue_offset: next,
                         size: unit.size,
                         tags_code: unit.tags_code,
@@ -327,7 +327,7 @@ impl LightQueueIndex {
                     }),
                 };
                 let position = self.journal.append(&entry);
-                if let JournalChange::Unit(unit) = &entry.change {
+                if let JournalEntryPayload::Unit(unit) = &entry.change {
                     head.link(position, log_point, unit);
                 }
             }
@@ -336,7 +336,7 @@ impl LightQueueIndex {
 
     fn replace(
         &self,
-        log_point: CommitLogPoint,
+        log_point: CommitLogOrderKey,
         queue_name: &str,
         head: &mut LightQueueHead,
         new: LightQueueHead,
@@ -346,7 +346,7 @@ impl LightQueueIndex {
             self.journal.append(&JournalEntry {
                 log_point,
                 queue_name,
-                change: JournalChange::Head(new, Some(former)),
+                change: JournalEntryPayload::Head(new, Some(former)),
             });
         }
     }
@@ -373,18 +373,18 @@ impl LightQueueIndex {
     /// queue gets no file from this.
     pub(crate) fn cover(&self, position: u64) {
         let mut heads = self.heads.lock();
-        if heads.dispatched_until < CommitLogPoint::before(position) {
-            heads.dispatched_until = CommitLogPoint::before(position);
+        if heads.dispatched_until < CommitLogOrderKey::before(position) {
+            heads.dispatched_until = CommitLogOrderKey::before(position);
             self.append_progress(heads.dispatched_until);
         }
     }
 
-    fn append_progress(&self, log_point: CommitLogPoint) {
+    fn append_progress(&self, log_point: CommitLogOrderKey) {
         if self.journal.end() > 0 || self.journal.has_files() {
             self.journal.append(&JournalEntry {
                 log_point,
                 queue_name: "",
-                change: JournalChange::Progress,
+                change: JournalEntryPayload::Progress,
             });
         }
     }
@@ -486,7 +486,7 @@ fn seek(
     queue: &str,
     (from, links): (i64, &[u64]),
     target: i64,
-) -> io::Result<(CommitLogPoint, LightQueueUnit)> {
+) -> io::Result<(CommitLogOrderKey, LightQueueUnit)> {
     let mut buffer = [0; MAX_ENTRY];
     let mut next = best_link(from, links, target);
     while let Some((position, offset)) = next {
@@ -494,7 +494,7 @@ fn seek(
         let entry =
             JournalEntry::decode(&buffer[..n]).filter(|(entry, _)| entry.queue_name == queue);
         match entry.map(|(entry, _)| (entry.log_point, entry.change)) {
-            Some((order, JournalChange::Unit(unit))) if unit.queue_offset == offset => {
+            Some((order, JournalEntryPayload::Unit(unit))) if unit.queue_offset == offset => {
                 if offset == target {
                     return Ok((order, unit));
                 }

@@ -24,12 +24,12 @@ pub(crate) struct LmqDispatch {
     len_without_offsets: usize,
     /// Number of names, including those that name no light queue.
     listed_name_count: usize,
-    pub(crate) queues: SmallVec<[LmqTarget; 1]>,
+    pub(crate) queues: SmallVec<[LmqDispatchTarget; 1]>,
     /// The record removes the queues instead of entering them.
     pub(crate) is_removal: bool,
 }
 
-pub(crate) struct LmqTarget {
+pub(crate) struct LmqDispatchTarget {
     name_index: usize,
     pub(crate) queue: Arc<ConsumeQueue>,
     /// Number of earlier records of the same append that are in this queue, too.
@@ -76,7 +76,7 @@ impl LmqDispatch {
                 let count = named.entry(name.into()).or_default();
                 std::mem::replace(count, *count + 1)
             });
-            found.push(LmqTarget {
+            found.push(LmqDispatchTarget {
                 name_index,
                 queue,
                 earlier_in_batch,
@@ -99,7 +99,7 @@ impl LmqDispatch {
         properties: &[u8],
         queues: impl Iterator<Item = Arc<ConsumeQueue>>,
     ) -> Box<Self> {
-        let target = |queue| LmqTarget {
+        let target = |queue| LmqDispatchTarget {
             name_index: 0,
             queue,
             earlier_in_batch: 0,

@@ -102,7 +102,7 @@ impl ConsumeQueueStore {
                 }
             }
         }
-        let log_end = self.log_end.load(Ordering::Acquire);
+        let log_end = self.obsolete_from_phy_offset.load(Ordering::Acquire);
         end = partition(first, end, |i| {
             Ok(self
                 .unit_on_file(queue, i)?
@@ -179,7 +179,7 @@ impl ConsumeQueueStore {
             .map_or(0, CqUnit::end)
             .max(self.log.min_offset());
         tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max_offset = queue.max_offset(), from, "a damaged consume queue is rebuilt");
-        let log_end = self.log_end.load(Ordering::Acquire);
+        let log_end = self.obsolete_from_phy_offset.load(Ordering::Acquire);
         crate::commit_log::scan::scan(
             &self.log,
             from,

@@ -24,18 +24,18 @@ pub(crate) struct ExpectedQueueOffsetRange {
 pub(crate) type ExpectedQueueOffsetRanges = HashMap<(String, i32), ExpectedQueueOffsetRange>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ConsumeQueueTableSnapshot {
+pub(crate) struct QueueAndIndexManifest {
     pub(crate) queues: ExpectedQueueOffsetRanges,
     /// Names of the index files as numbers, oldest first.
     pub(crate) index_files: Vec<u64>,
 }
 
-pub(crate) fn read(path: &Path) -> ConsumeQueueTableSnapshot {
+pub(crate) fn read(path: &Path) -> QueueAndIndexManifest {
     let bytes = fs::read(path).unwrap_or_default();
     decode(&bytes).unwrap_or_default()
 }
 
-pub(crate) fn decode(bytes: &[u8]) -> Option<ConsumeQueueTableSnapshot> {
+pub(crate) fn decode(bytes: &[u8]) -> Option<QueueAndIndexManifest> {
     let (content, crc) = bytes.split_at_checked(bytes.len().checked_sub(4)?)?;
     if crc32fast::hash(content).to_be_bytes() != crc {
         return None;
@@ -46,7 +46,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<ConsumeQueueTableSnapshot> {
         rest = left;
         Some(taken)
     };
-    let mut expected = ConsumeQueueTableSnapshot::default();
+    let mut expected = QueueAndIndexManifest::default();
     let files = u32::from_be_bytes(take(4)?.try_into().ok()?);
     for _ in 0..files {
         let name = u64::from_be_bytes(take(8)?.try_into().ok()?);
@@ -67,7 +67,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<ConsumeQueueTableSnapshot> {
     Some(expected)
 }
 
-pub(crate) fn write(path: &Path, expected: &ConsumeQueueTableSnapshot) -> io::Result<()> {
+pub(crate) fn write(path: &Path, expected: &QueueAndIndexManifest) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
     bytes.extend_from_slice(&(expected.index_files.len() as u32).to_be_bytes());
     for name in &expected.index_files {
@@ -108,7 +108,7 @@ mod tests {
             (("中".to_owned(), 7), extent(300, 1 << 40)),
         ]);
         let index_files = vec![20_261_121_000_000_000];
-        let expected = ConsumeQueueTableSnapshot {
+        let expected = QueueAndIndexManifest {
             queues,
             index_files,
         };
@@ -117,6 +117,6 @@ mod tests {
         let mut bytes = fs::read(&path).unwrap();
         bytes[12] ^= 1;
         fs::write(&path, bytes).unwrap();
-        assert_eq!(read(&path), ConsumeQueueTableSnapshot::default());
+        assert_eq!(read(&path), QueueAndIndexManifest::default());
     }
 }

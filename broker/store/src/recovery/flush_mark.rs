@@ -35,7 +35,7 @@ const FILE: &str = "flushed";
 
 /// What the last process saved, if the machine was not restarted since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FlushMarkState {
+pub(crate) struct SavedFlushState {
     /// The log was synced up to this position.
     pub(crate) flushed_offset: u64,
     /// A write or a sync failed. Data that was not synced can disappear when it leaves the page
@@ -43,7 +43,7 @@ pub(crate) struct FlushMarkState {
     pub(crate) io_failed: bool,
 }
 
-impl FlushMarkState {
+impl SavedFlushState {
     fn encode(self, boot: [u8; 16]) -> [u8; LEN] {
         let mut out = [0; LEN];
         out[..8].copy_from_slice(MAGIC);
@@ -81,17 +81,17 @@ impl FlushMarkState {
     }
 }
 
-pub(crate) struct FlushMarkFile {
+pub(crate) struct FlushStateFile {
     path: PathBuf,
     file: File,
     boot_id: [u8; 16],
-    saved: Mutex<FlushMarkState>,
+    saved: Mutex<SavedFlushState>,
 }
 
-impl FlushMarkFile {
-    /// Opens the file in this directory and returns what it says. Call [`FlushMarkFile::begin`]
+impl FlushStateFile {
+    /// Opens the file in this directory and returns what it says. Call [`FlushStateFile::begin`]
     /// before writing to the log.
-    pub(crate) fn open(root: &Path) -> Result<(Self, Option<FlushMarkState>), StoreError> {
+    pub(crate) fn open(root: &Path) -> Result<(Self, Option<SavedFlushState>), StoreError> {
         let path = root.join(FILE);
         let file = OpenOptions::new()
             .read(true)
@@ -103,12 +103,12 @@ impl FlushMarkFile {
         let mut bytes = [0; LEN];
         read_full_at(&file, &mut bytes, 0).map_err(|e| StoreError::io("read", &path, e))?;
         let boot = boot_id();
-        let noted = FlushMarkState::decode(&bytes, boot);
+        let noted = SavedFlushState::decode(&bytes, boot);
         let mark = Self {
             path,
             file,
             boot_id: boot,
-            saved: Mutex::new(noted.unwrap_or(FlushMarkState {
+            saved: Mutex::new(noted.unwrap_or(SavedFlushState {
                 flushed_offset: 0,
                 io_failed: false,
             })),
@@ -116,14 +116,14 @@ impl FlushMarkFile {
         Ok((mark, noted))
     }
 
-    fn change(&self, change: impl FnOnce(&mut FlushMarkState)) -> Result<(), StoreError> {
+    fn change(&self, change: impl FnOnce(&mut SavedFlushState)) -> Result<(), StoreError> {
         let mut noted = self.saved.lock();
         change(&mut noted);
         self.write(*noted)
             .map_err(|e| StoreError::io("write", &self.path, e))
     }
 
-    fn write(&self, noted: FlushMarkState) -> io::Result<()> {
+    fn write(&self, noted: SavedFlushState) -> io::Result<()> {
         self.file.write_all_at(&noted.encode(self.boot_id), 0)
     }
 
@@ -137,7 +137,7 @@ impl FlushMarkFile {
     /// which is safe.
     pub(crate) fn record_sync(&self, flushed_offset: u64) {
         let noted = self.change(|noted| {
-            *noted = FlushMarkState {
+            *noted = SavedFlushState {
                 flushed_offset,
                 io_failed: false,
             }
@@ -192,21 +192,21 @@ mod tests {
     #[test]
     fn a_mark_speaks_of_this_run_of_the_kernel_only_and_not_when_it_is_damaged() {
         let dir = tempfile::tempdir().unwrap();
-        let (mark, none) = FlushMarkFile::open(dir.path()).unwrap();
+        let (mark, none) = FlushStateFile::open(dir.path()).unwrap();
         assert_eq!(none, None);
         mark.begin(5).unwrap();
         mark.record_sync(9);
         mark.record_failure();
-        let noted = FlushMarkState {
+        let noted = SavedFlushState {
             flushed_offset: 9,
             io_failed: true,
         };
-        let (mark, read) = FlushMarkFile::open(dir.path()).unwrap();
+        let (mark, read) = FlushStateFile::open(dir.path()).unwrap();
         assert_eq!(read, Some(noted));
         mark.begin(7).unwrap();
         mark.record_truncation(8).unwrap();
         assert!(
-            FlushMarkFile::open(dir.path())
+            FlushStateFile::open(dir.path())
                 .unwrap()
                 .1
                 .unwrap()
@@ -214,18 +214,18 @@ mod tests {
         );
         mark.record_sync(7);
         mark.record_truncation(6).unwrap();
-        let (_, read) = FlushMarkFile::open(dir.path()).unwrap();
+        let (_, read) = FlushStateFile::open(dir.path()).unwrap();
         assert_eq!(
             read.map(|n| (n.flushed_offset, n.io_failed)),
             Some((6, false))
         );
         let bytes = noted.encode([7; 16]);
-        assert_eq!(FlushMarkState::decode(&bytes, [7; 16]), Some(noted));
-        assert_eq!(FlushMarkState::decode(&bytes, [8; 16]), None);
+        assert_eq!(SavedFlushState::decode(&bytes, [7; 16]), Some(noted));
+        assert_eq!(SavedFlushState::decode(&bytes, [8; 16]), None);
         for at in 0..LEN {
             let mut bad = bytes;
             bad[at] ^= 1;
-            assert_eq!(FlushMarkState::decode(&bad, [7; 16]), None, "byte {at}");
+            assert_eq!(SavedFlushState::decode(&bad, [7; 16]), None, "byte {at}");
         }
     }
 }

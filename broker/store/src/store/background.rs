@@ -4,7 +4,7 @@ use super::*;
 
 /// A piece of the background threads' work, see [`MessageStore::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StoreStep {
+pub enum StoreBackgroundStep {
     /// Syncs the log if somebody has asked for that.
     RequestedFlush,
     /// Syncs the log, as when its interval is over.
@@ -20,17 +20,19 @@ pub enum StoreStep {
 impl MessageStore {
     /// Does a piece of background work now, whatever time it is. For a store without
     /// [`StoreConfig::background_threads`], whose owner chooses the order of this work.
-    pub fn step(&self, step: StoreStep) {
+    pub fn step(&self, step: StoreBackgroundStep) {
         match step {
-            StoreStep::RequestedFlush if !self.flush_wanted.take() => {}
-            StoreStep::RequestedFlush | StoreStep::Flush => self.flush_all_written(),
-            StoreStep::Dispatch => self.dispatch_round(),
-            StoreStep::SyncQueues => {
+            StoreBackgroundStep::RequestedFlush if !self.flush_wanted.take() => {}
+            StoreBackgroundStep::RequestedFlush | StoreBackgroundStep::Flush => {
+                self.flush_all_written()
+            }
+            StoreBackgroundStep::Dispatch => self.dispatch_round(),
+            StoreBackgroundStep::SyncQueues => {
                 if let Err(error) = self.save_offsets(true) {
                     self.background_failed(error);
                 }
             }
-            StoreStep::Clean => {
+            StoreBackgroundStep::Clean => {
                 *self.last_clean.lock() = None;
                 self.clean_round();
             }
@@ -181,7 +183,7 @@ impl MessageStore {
         let mut reached = None;
         if let Some((table_end, ends)) = ends {
             let index_files = self.index.as_ref().map(IndexService::names);
-            reached = Some(queue_table::ConsumeQueueTableSnapshot {
+            reached = Some(queue_table::QueueAndIndexManifest {
                 queues: self.queues.durable_ranges(&ends),
                 index_files: index_files.unwrap_or_default(),
             });

@@ -39,11 +39,11 @@ impl Default for ColdReadBufferPool {
 
 impl ColdReadBufferPool {
     /// Waits until one of the readers is free.
-    pub(crate) fn acquire(&self) -> ColdReader<'_> {
+    pub(crate) fn acquire(&self) -> ColdReadBufferGuard<'_> {
         let mut free = self.free.lock();
         loop {
             if let Some(buffer) = free.pop() {
-                return ColdReader { pool: self, buffer };
+                return ColdReadBufferGuard { pool: self, buffer };
             }
             self.returned.wait(&mut free);
         }
@@ -51,12 +51,12 @@ impl ColdReadBufferPool {
 }
 
 /// One of the [`ColdReadBufferPool`]. It becomes free again when it is dropped.
-pub(crate) struct ColdReader<'a> {
+pub(crate) struct ColdReadBufferGuard<'a> {
     pool: &'a ColdReadBufferPool,
     buffer: CoalescedCommitLogRead,
 }
 
-impl Deref for ColdReader<'_> {
+impl Deref for ColdReadBufferGuard<'_> {
     type Target = CoalescedCommitLogRead;
 
     fn deref(&self) -> &CoalescedCommitLogRead {
@@ -64,13 +64,13 @@ impl Deref for ColdReader<'_> {
     }
 }
 
-impl DerefMut for ColdReader<'_> {
+impl DerefMut for ColdReadBufferGuard<'_> {
     fn deref_mut(&mut self) -> &mut CoalescedCommitLogRead {
         &mut self.buffer
     }
 }
 
-impl Drop for ColdReader<'_> {
+impl Drop for ColdReadBufferGuard<'_> {
     fn drop(&mut self) {
         let mut run = std::mem::take(&mut self.buffer);
         // Invalidate the buffer, because the log may change until the next read.

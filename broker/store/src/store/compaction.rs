@@ -99,7 +99,7 @@ impl CompactionOffsetMap {
 }
 
 /// The queue whose appends are watched, with the keys that matter.
-pub(crate) struct CompactionWatchedQueue {
+pub(crate) struct QueueUnderCompaction {
     queue: Arc<ConsumeQueue>,
     newest: CompactionOffsetMap,
 }
@@ -167,7 +167,7 @@ impl MessageStore {
             has_space
         })?;
         let _order = self.append.lock();
-        *self.compaction_watch.lock() = Some(CompactionWatchedQueue {
+        *self.compaction_watch.lock() = Some(QueueUnderCompaction {
             queue: Arc::clone(queue),
             newest,
         });

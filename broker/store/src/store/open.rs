@@ -21,7 +21,7 @@ use crate::index::{IndexService, LastShutdownKind, index_dir};
 use crate::recovery::checkpoint::{
     RecoveryOffsets, StoreCheckpoint, StoreCheckpointFiles, boot_id, is_same_boot,
 };
-use crate::recovery::flush_mark::{self, FlushMarkFile, FlushMarkState};
+use crate::recovery::flush_mark::{self, FlushStateFile, SavedFlushState};
 use crate::recovery::{self, StoreRecoveryResult, format_check};
 
 /// A file of the light queues' journal is this many times smaller than one of the log.
@@ -36,7 +36,7 @@ pub(super) struct RecoveredStore {
     pub(super) index: Option<IndexService>,
     pub(super) files: StoreCheckpointFiles,
     pub(super) checkpoint: StoreCheckpoint,
-    pub(super) flush_mark: FlushMarkFile,
+    pub(super) flush_mark: FlushStateFile,
     pub(super) recovered: StoreRecoveryResult,
     pub(super) last_shutdown: LastShutdown,
     pub(super) flushed_offset: u64,
@@ -54,7 +54,7 @@ impl RecoveredStore {
         let root_lock = lock(&root)?;
         format_check::check_supported_format(config)?;
         format_check::check_dledger_mode(config)?;
-        let (flush_mark, noted) = FlushMarkFile::open(&root)?;
+        let (flush_mark, noted) = FlushStateFile::open(&root)?;
         let io_failed = noted.is_some_and(|noted| noted.io_failed);
         let clean = !abort_file(config).exists() && !io_failed;
         if io_failed {
@@ -247,7 +247,7 @@ impl PreviousStoreRunState {
 /// cache, and the first flush syncs it.
 pub(super) fn flushed(
     clean: bool,
-    noted: Option<FlushMarkState>,
+    noted: Option<SavedFlushState>,
     end: u64,
     config: &StoreConfig,
 ) -> u64 {

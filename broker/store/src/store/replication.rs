@@ -171,7 +171,7 @@ impl MessageStore {
             self.reput_from_offset.store(position, Ordering::Release);
         }
         self.debug_check();
-        self.queues.set_log_end(position);
+        self.queues.set_obsolete_from(position);
         state.tail = self.ring.reset(position);
         state.segment_end = position + self.log.segment_size();
         state.pending.clear();

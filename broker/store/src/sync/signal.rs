@@ -40,9 +40,9 @@ impl WakeSignal {
 
 /// A request to another thread. Repeated requests before the thread reacts cause only one signal.
 /// The thread then sees everything that happened before any of these requests.
-pub(crate) struct WakeRequest(AtomicBool);
+pub(crate) struct PendingWakeupFlag(AtomicBool);
 
-impl WakeRequest {
+impl PendingWakeupFlag {
     pub(crate) fn new() -> Self {
         Self(AtomicBool::new(false))
     }

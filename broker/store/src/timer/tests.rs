@@ -120,7 +120,7 @@ proptest! {
         let units: Vec<_> = minutes.iter().zip(1..)
             .map(|(minutes, phy)| message(now + minutes * MINUTE, phy * 300)).collect();
         index.add(&units).unwrap();
-        let upstream = UpstreamTimerFiles::new(dir.path());
+        let upstream = ApacheTimerWheelFiles::new(dir.path());
         let progress = TimerProgress { read_time_ms: now, delivered_phy_offset: 900, queue_offset: 61, ..Default::default() };
         let checkpoint = upstream.write(&index, &progress, &hand_over(now)).unwrap();
         prop_assert_eq!(upstream.checkpoint().unwrap(), Some(checkpoint));

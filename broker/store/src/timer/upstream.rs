@@ -39,7 +39,7 @@ const CHECKPOINT_FILE: usize = 4096;
 
 /// What is needed to write the files, in addition to the index.
 #[derive(Clone, Copy, Debug)]
-pub struct TimerExportParams {
+pub struct TimerWheelExportParams {
     /// The current time in milliseconds since the epoch.
     pub now_ms: i64,
     /// `timerPrecisionMs`.
@@ -58,11 +58,11 @@ pub struct TimerExportParams {
 }
 
 /// The files of one store.
-pub struct UpstreamTimerFiles {
+pub struct ApacheTimerWheelFiles {
     root: PathBuf,
 }
 
-impl UpstreamTimerFiles {
+impl ApacheTimerWheelFiles {
     /// Refers to the files below a store's root directory, without opening them.
     pub fn new(root: &Path) -> Self {
         Self {
@@ -210,7 +210,7 @@ impl UpstreamTimerFiles {
         &self,
         index: &TimerIndex,
         progress: &TimerProgress,
-        with: &TimerExportParams,
+        with: &TimerWheelExportParams,
     ) -> io::Result<TimerCheckpoint> {
         let old = numbered_files(&self.log())?;
         let size = match old.first() {
@@ -308,7 +308,7 @@ impl UpstreamTimerFiles {
     }
 }
 
-impl TimerExportParams {
+impl TimerWheelExportParams {
     /// The slot of a message, and whether Apache's broker has to copy the message from there
     /// (upstream `TimerMessageStore.doEnqueue`).
     fn slot(&self, due_ms: i64, now: i64) -> (i64, bool) {

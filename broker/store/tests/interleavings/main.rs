@@ -25,7 +25,7 @@ use std::time::Duration;
 use combining_lock::CombiningLock;
 use loom::thread;
 use ring::CommitLogTailRing;
-use signal::{WakeRequest, WakeSignal};
+use signal::{PendingWakeupFlag, WakeSignal};
 use sync::{Arc, AtomicBool, AtomicU64, CHUNK, Mutex, Ordering};
 use waiters::WatermarkWaiters;
 
@@ -227,13 +227,13 @@ fn no_request_for_a_flush_is_lost() {
     every_order(|| {
         struct SharedModelState {
             signal: WakeSignal,
-            wanted: WakeRequest,
+            wanted: PendingWakeupFlag,
             written: AtomicU64,
             flushed: AtomicU64,
         }
         let shared = Arc::new(SharedModelState {
             signal: WakeSignal::default(),
-            wanted: WakeRequest::new(),
+            wanted: PendingWakeupFlag::new(),
             written: AtomicU64::new(0),
             flushed: AtomicU64::new(0),
         });

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use store::{
-    GetMessageStatus, MessageStore, StoreConfig, TIMER_TOPIC, TimerIndexEntry, UpstreamTimerFiles,
+    ApacheTimerWheelFiles, GetMessageStatus, MessageStore, StoreConfig, TIMER_TOPIC,
+    TimerIndexEntry,
 };
 
 use crate::common::*;
@@ -252,7 +253,7 @@ fn the_pending_timer_messages_of_5_3_3_are_found_in_its_wheel() {
     extract("5.3.3-timers", dir.path());
     let root = dir.path().join("5.3.3-timers");
     let store = open(config(&root));
-    let upstream = UpstreamTimerFiles::new(&root);
+    let upstream = ApacheTimerWheelFiles::new(&root);
     let checkpoint = upstream.checkpoint().unwrap().unwrap();
     assert_eq!(checkpoint.queue_offset, 26);
     let read = |phy_offset: u64, _| {

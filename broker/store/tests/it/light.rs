@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use fastrand::Rng;
 use store::{
     AppendResult, BoundaryType, ConfirmOffsetMode, MessageStore, PendingLightQueueRemoval,
-    PutError, PutMessage, STATE_TOPIC, StoreConfig, StoreStep, TagsCode,
+    PutError, PutMessage, STATE_TOPIC, StoreBackgroundStep, StoreConfig, TagsCode,
 };
 
 use crate::common::*;
@@ -90,9 +90,9 @@ fn delete_first_segment(store: &MessageStore) {
     if let Ok(file) = File::open(store.config().root.join(name)) {
         file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
     }
-    store.step(StoreStep::Flush);
+    store.step(StoreBackgroundStep::Flush);
     store.delete_expired_now();
-    store.step(StoreStep::Clean);
+    store.step(StoreBackgroundStep::Clean);
 }
 
 fn files_in(dir: &Path) -> Vec<std::path::PathBuf> {
@@ -172,10 +172,10 @@ fn run_history(seed: u64) {
                     is_removal: true,
                 });
             }
-            7 => store.step(StoreStep::Dispatch),
+            7 => store.step(StoreBackgroundStep::Dispatch),
             8 => {
-                store.step(StoreStep::Flush);
-                store.step(StoreStep::SyncQueues);
+                store.step(StoreBackgroundStep::Flush);
+                store.step(StoreBackgroundStep::SyncQueues);
             }
             9 if !log.is_empty() => {
                 let end = log[rng.usize(log.len().saturating_sub(90)..log.len())].end;

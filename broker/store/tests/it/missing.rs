@@ -5,7 +5,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use store::{BoundaryType, GetMessageStatus, MessageStore, RealDisk, StoreError, StoreStep};
+use store::{
+    BoundaryType, GetMessageStatus, MessageStore, RealDisk, StoreBackgroundStep, StoreError,
+};
 
 use crate::common::*;
 
@@ -25,18 +27,18 @@ type RecordRanges = Vec<(u64, u64)>;
 enum Shutdown {
     Clean,
     /// The last steps of the background work, each after this many messages.
-    Killed(&'static [(usize, StoreStep)]),
+    Killed(&'static [(usize, StoreBackgroundStep)]),
 }
 
 const SHUTDOWNS: [Shutdown; 5] = [
     Shutdown::Clean,
     Shutdown::Killed(&[]),
-    Shutdown::Killed(&[(290, StoreStep::Dispatch)]),
-    Shutdown::Killed(&[(COUNT, StoreStep::Dispatch)]),
+    Shutdown::Killed(&[(290, StoreBackgroundStep::Dispatch)]),
+    Shutdown::Killed(&[(COUNT, StoreBackgroundStep::Dispatch)]),
     Shutdown::Killed(&[
-        (290, StoreStep::Flush),
-        (290, StoreStep::SyncQueues),
-        (COUNT, StoreStep::Dispatch),
+        (290, StoreBackgroundStep::Flush),
+        (290, StoreBackgroundStep::SyncQueues),
+        (COUNT, StoreBackgroundStep::Dispatch),
     ]),
 ];
 
@@ -342,12 +344,12 @@ fn the_units_of_a_deleted_topic_are_not_taken_for_missing() {
             let end = put(&store, "other", 0, b"stays").end_phy_offset;
             store.delete_topic("t").unwrap();
             if sent == 0 {
-                store.step(StoreStep::SyncQueues);
+                store.step(StoreBackgroundStep::SyncQueues);
             }
             for n in 0..sent {
                 put(&store, "t", 0, message(n).as_bytes());
             }
-            store.step(StoreStep::Dispatch);
+            store.step(StoreBackgroundStep::Dispatch);
             if truncates {
                 store.truncate_to(end).unwrap();
             }

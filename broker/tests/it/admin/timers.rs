@@ -7,7 +7,7 @@ use std::time::Duration;
 use harness::{AdjustableClock, TestBroker, eventually, send_request};
 use protocol::message::MessageRecordView;
 use protocol::{json, request_code as code};
-use store::{Clock as _, SystemClock, TimerCheckpoint, UpstreamTimerFiles};
+use store::{ApacheTimerWheelFiles, Clock as _, SystemClock, TimerCheckpoint};
 use tempfile::TempDir;
 
 use super::support::property;
@@ -379,7 +379,7 @@ async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_ba
         1
     );
     // As upstream reads them.
-    let upstream = UpstreamTimerFiles::new(&root);
+    let upstream = ApacheTimerWheelFiles::new(&root);
     let checkpoint = upstream.checkpoint().unwrap().unwrap();
     assert_eq!(checkpoint.queue_offset, 26);
     let (left, _) = upstream

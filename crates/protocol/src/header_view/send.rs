@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 
 use bytes::{BufMut, BytesMut};
 
-use super::send_cache::RepeatedSendHeader;
+use super::send_cache::SendHeaderCacheHit;
 use crate::ext::{CustomHeaderError, parse_bool};
 use crate::frame::{
     FLAG_RESPONSE, FixedHeaderFields, RemotingFrameWriter, SerializeType, end_frame, put_int,
@@ -47,7 +47,7 @@ pub struct SendHeader<'a> {
     /// The broker that the client addresses; older clients send none.
     pub broker_name: Option<Cow<'a, str>>,
     /// Set if the connection repeats a known send.
-    pub(super) repetition: Option<RepeatedSendHeader<'a>>,
+    pub(super) repetition: Option<SendHeaderCacheHit<'a>>,
 }
 
 /// Whether requests with this code name their fields by letters.
@@ -93,7 +93,7 @@ impl<'a> SendHeader<'a> {
     ///
     /// If a required field is missing or a value does not fit its type.
     pub fn parse(view: &RemotingHeaderView<'a>) -> Result<Self, CustomHeaderError> {
-        if let Some(header) = view.repetition.and_then(RepeatedSendHeader::send) {
+        if let Some(header) = view.repetition.and_then(SendHeaderCacheHit::send) {
             return Ok(header);
         }
         let letters = uses_short_field_names(view.code);

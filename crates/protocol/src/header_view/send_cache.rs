@@ -39,7 +39,7 @@ pub(super) struct CachedSendHeader {
 
 /// A header that repeats a known send.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RepeatedSendHeader<'a> {
+pub(super) struct SendHeaderCacheHit<'a> {
     cached: &'a CachedSendHeader,
     header: &'a [u8],
     queue_id: i32,
@@ -158,8 +158,8 @@ impl CachedSendHeader {
         &'a self,
         header: &'a [u8],
         (queue_id, born_timestamp): (i32, i64),
-    ) -> RepeatedSendHeader<'a> {
-        RepeatedSendHeader {
+    ) -> SendHeaderCacheHit<'a> {
+        SendHeaderCacheHit {
             cached: self,
             header,
             queue_id,
@@ -168,7 +168,7 @@ impl CachedSendHeader {
     }
 }
 
-impl<'a> RepeatedSendHeader<'a> {
+impl<'a> SendHeaderCacheHit<'a> {
     /// What [`SendHeader::parse`] reads in this header.
     pub(super) fn send(self) -> Option<SendHeader<'a>> {
         let CachedSendHeader {

@@ -24,31 +24,32 @@ pub(super) struct InputBuffer {
     pub(super) bytes: BytesMut,
     /// `None` while the buffer is small.
     memory: Option<MemoryReservation>,
-    wait: Option<MemoryWait>,
-    relay: Option<RelayBudget>,
-    relay_permit: LargeFrameRelayPermit,
+    pending_reservation: Option<MemoryReservationFuture>,
+    forwarded_response_budget: Option<ForwardedResponseMemoryBudget>,
+    large_response_forward_permit: LargeResponseForwardPermit,
 }
 
 /// See [`super::ServerConfig::relay_pool`].
 #[derive(Clone)]
-struct RelayBudget {
+struct ForwardedResponseMemoryBudget {
     pool: MemoryPool,
     /// A large frame is read when the one before it has been passed on, so that a slow receiver
     /// takes only a little of the pool.
     large_frame_lock: Arc<Mutex<()>>,
 }
 
-type MemoryWait = Pin<Box<dyn Future<Output = (MemoryReservation, LargeFrameRelayPermit)> + Send>>;
+type MemoryReservationFuture =
+    Pin<Box<dyn Future<Output = (MemoryReservation, LargeResponseForwardPermit)> + Send>>;
 
 /// Set for a large frame that is passed on.
-type LargeFrameRelayPermit = Option<OwnedMutexGuard<()>>;
+type LargeResponseForwardPermit = Option<OwnedMutexGuard<()>>;
 
-struct RelayedFrame {
+struct ForwardedResponseFrame {
     bytes: BytesMut,
-    _permit: LargeFrameRelayPermit,
+    _permit: LargeResponseForwardPermit,
 }
 
-impl AsRef<[u8]> for RelayedFrame {
+impl AsRef<[u8]> for ForwardedResponseFrame {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -59,12 +60,12 @@ impl InputBuffer {
         Self {
             bytes: BytesMut::with_capacity(READ_BUFFER),
             memory: None,
-            wait: None,
-            relay: relay_pool.map(|pool| RelayBudget {
+            pending_reservation: None,
+            forwarded_response_budget: relay_pool.map(|pool| ForwardedResponseMemoryBudget {
                 pool,
                 large_frame_lock: Arc::default(),
             }),
-            relay_permit: None,
+            large_response_forward_permit: None,
         }
     }
 
@@ -80,7 +81,7 @@ impl InputBuffer {
 
     /// The pool whose memory is held until the peer sends the rest of a frame.
     pub(super) fn blocked_pool(&self) -> Option<&MemoryPool> {
-        let is_blocked = !self.bytes.is_empty() && self.wait.is_none();
+        let is_blocked = !self.bytes.is_empty() && self.pending_reservation.is_none();
         let memory = self.memory.as_ref().filter(|_| is_blocked);
         memory.map(MemoryReservation::pool)
     }
@@ -97,8 +98,8 @@ impl InputBuffer {
             self.bytes.capacity() <= MAX_RETAINED_BUFFER,
             "a task that waits for memory holds only a spare buffer"
         );
-        let wait = self.wait.get_or_insert_with(|| {
-            let (pool, turns) = match self.relay.clone() {
+        let wait = self.pending_reservation.get_or_insert_with(|| {
+            let (pool, turns) = match self.forwarded_response_budget.clone() {
                 Some(relay) => (
                     relay.pool,
                     (length > LARGE_BYTES).then_some(relay.large_frame_lock),
@@ -115,20 +116,20 @@ impl InputBuffer {
         });
         let (memory, turn) = ready!(wait.as_mut().poll(cx));
         self.reallocate(length, Some(memory));
-        self.relay_permit = turn;
+        self.large_response_forward_permit = turn;
         Poll::Ready(())
     }
 
     /// Whether the buffer was made for its one frame, which is passed on.
     pub(super) fn is_relayed(&self) -> bool {
-        self.relay.is_some() && self.holds_memory()
+        self.forwarded_response_budget.is_some() && self.holds_memory()
     }
 
     /// Empties the buffer. Its bytes keep their memory.
     pub(super) fn take(&mut self) -> Bytes {
-        let frame = RelayedFrame {
+        let frame = ForwardedResponseFrame {
             bytes: std::mem::replace(&mut self.bytes, BytesMut::with_capacity(SMALL_BYTES)),
-            _permit: self.relay_permit.take(),
+            _permit: self.large_response_forward_permit.take(),
         };
         match self.memory.take() {
             Some(memory) => memory.attach(frame),
@@ -138,7 +139,7 @@ impl InputBuffer {
 
     /// Leaves the queue for memory, because [`InputBuffer::poll_grow`] is not called for a while.
     pub(super) fn stop_waiting(&mut self) {
-        self.wait = None;
+        self.pending_reservation = None;
     }
 
     /// Removes the frames that were handled.
@@ -159,7 +160,7 @@ impl InputBuffer {
     fn adapt(&mut self, was_full: bool, pool: &MemoryPool) {
         let capacity = self.bytes.capacity();
         let is_needed_elsewhere = |memory: &MemoryReservation| !memory.pool().has_spare();
-        if self.relay.is_some()
+        if self.forwarded_response_budget.is_some()
             || capacity > MAX_RETAINED_BUFFER
             || self.memory.as_ref().is_some_and(is_needed_elsewhere)
         {
@@ -184,7 +185,7 @@ impl InputBuffer {
     fn reallocate(&mut self, capacity: usize, memory: Option<MemoryReservation>) {
         let mut bytes = BytesMut::with_capacity(capacity);
         bytes.extend_from_slice(&self.bytes);
-        (self.bytes, self.memory, self.wait) = (bytes, memory, None);
-        self.relay_permit = None;
+        (self.bytes, self.memory, self.pending_reservation) = (bytes, memory, None);
+        self.large_response_forward_permit = None;
     }
 }

@@ -89,7 +89,7 @@ struct ConnectionFixture {
     peer: DuplexStream,
     service: Arc<EchoService>,
     connection: Arc<Connection>,
-    shared: Arc<SharedConnectionState>,
+    shared: Arc<StateSharedByConnections>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -98,7 +98,7 @@ fn rig(config: ServerConfig, pipe: usize) -> ConnectionFixture {
     let (peer, io) = duplex(pipe);
     let service = Arc::new(EchoService::default());
     let address = "127.0.0.1:1".parse().unwrap();
-    let shared = Arc::new(SharedConnectionState::default());
+    let shared = Arc::new(StateSharedByConnections::default());
     let connection = Connection::new(address, address, &config, Arc::clone(&shared), None);
     let task = {
         let (service, connection) = (Arc::clone(&service), Arc::clone(&connection));
@@ -660,7 +660,7 @@ async fn frames_of_other_threads_go_past_a_parked_task_and_stay_whole() {
         .unwrap();
     let (stream, address) = listener.accept().await.unwrap();
     let service = Arc::new(EchoService::default());
-    let shared = Arc::new(SharedConnectionState::default());
+    let shared = Arc::new(StateSharedByConnections::default());
     let config = ServerConfig::default();
     let connection = Connection::new(address, address, &config, Arc::clone(&shared), None);
     let socket = SplitSocket::new(stream.into(), &connection);

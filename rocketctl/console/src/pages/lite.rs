@@ -8,7 +8,7 @@ use serde::Serialize;
 /// The lite topics of a parent on all its brokers.
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct ParentTopicSummary {
+pub(crate) struct LiteParentTopicSummary {
     /// `None` if a broker has not answered.
     pub(crate) count: Option<i64>,
     /// The shortest time after which a broker removes an idle lite topic; `None` for never.
@@ -32,10 +32,10 @@ pub(crate) struct LiteTopicRow {
 pub(crate) fn summary(
     brokers: &[Option<&GetParentTopicInfoResponseBody>],
     found: Vec<LiteTopicRow>,
-) -> ParentTopicSummary {
+) -> LiteParentTopicSummary {
     let known = || brokers.iter().flatten();
     let minutes = known().map(|info| info.ttl).filter(|ttl| *ttl > 0).min();
-    ParentTopicSummary {
+    LiteParentTopicSummary {
         count: (brokers.iter())
             .map(|info| info.map(|info| i64::from(info.lite_topic_count)))
             .sum(),

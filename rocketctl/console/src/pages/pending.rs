@@ -10,7 +10,7 @@ use crate::cache::{BrokerStatusReport, DELAY_TOPIC, DelayedAndHalfMessageStats, 
 
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct PendingMessagesPage {
+pub(crate) struct DelayedAndHalfMessagesPage {
     /// Whether a broker has timers; `None` if none of those that answer has them, and others are
     /// silent.
     pub(crate) timers: Option<bool>,
@@ -53,18 +53,20 @@ pub(crate) struct PendingTransactionsRow {
 }
 
 /// What a master has answered. If it has not: whether it refuses to.
-pub(crate) type MasterPendingStatsResult<'a> =
+pub(crate) type DelayedAndHalfStatsResult<'a> =
     Result<(&'a BrokerStatusReport, &'a DelayedAndHalfMessageStats), bool>;
 
 /// `brokers`: by name.
-pub(crate) fn page(brokers: &[(String, MasterPendingStatsResult<'_>)]) -> PendingMessagesPage {
+pub(crate) fn page(
+    brokers: &[(String, DelayedAndHalfStatsResult<'_>)],
+) -> DelayedAndHalfMessagesPage {
     let mut topics: BTreeMap<&str, i64> = BTreeMap::new();
     let mut levels: BTreeMap<u32, (Option<String>, i64)> = BTreeMap::new();
     let mut has_timers = false;
-    let mut page = PendingMessagesPage {
+    let mut page = DelayedAndHalfMessagesPage {
         delay_topic: DELAY_TOPIC,
         half_topic: HALF_TOPIC,
-        ..PendingMessagesPage::default()
+        ..DelayedAndHalfMessagesPage::default()
     };
     for (name, responses) in brokers {
         let (report, held) = match responses {

@@ -6,7 +6,7 @@ use admin::UnresponsiveBrokers;
 use protocol::body::{MessageQueue, TopicConfig, TopicStatsTable};
 use serde::Serialize;
 
-use super::lite::ParentTopicSummary;
+use super::lite::LiteParentTopicSummary;
 use super::{Pagination, TopicKind, rate};
 use crate::cache::{CachedAdminResponse, missing_brokers};
 
@@ -59,7 +59,7 @@ pub(crate) struct TopicDetailPage {
     /// by hand.
     pub(crate) sendable: bool,
     /// `None` unless the topic is a parent of lite topics.
-    pub(crate) lite: Option<ParentTopicSummary>,
+    pub(crate) lite: Option<LiteParentTopicSummary>,
 }
 
 /// The settings of a topic on one broker.

@@ -26,12 +26,12 @@ const MAX_SENT: usize = 500;
 struct DeadLetterListPage {
     #[serde(flatten)]
     paged: Pagination,
-    groups: Vec<DeadLetterGroupRow>,
+    groups: Vec<DeadLetterQueueRow>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct DeadLetterGroupRow {
+struct DeadLetterQueueRow {
     group: String,
     /// `None` if the group has no such topic.
     dead: Option<topics::TopicTotals>,
@@ -76,7 +76,7 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
             sums(&cache, &names, format!("{DLQ_GROUP_TOPIC_PREFIX}{group}")),
             sums(&cache, &names, format!("{RETRY_GROUP_TOPIC_PREFIX}{group}"))
         );
-        DeadLetterGroupRow {
+        DeadLetterQueueRow {
             group: group.clone(),
             dead,
             retries,

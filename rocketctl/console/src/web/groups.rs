@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use admin::{
-    AdminError, ConsumerGroupSnapshot, OffsetResetRow, OffsetResetTarget, is_system_group,
+    AdminError, ConsumerGroupSnapshot, OffsetResetPreviewRow, OffsetResetTarget, is_system_group,
     require_masters,
 };
 use axum::extract::Path;
@@ -153,7 +153,7 @@ struct OffsetResetPreviewPage {
     to: String,
     /// The time that `to` means.
     to_ms: Option<i64>,
-    steps: Vec<OffsetResetRow>,
+    steps: Vec<OffsetResetPreviewRow>,
     skipped: i64,
     repeated: i64,
     online: bool,

@@ -4,7 +4,7 @@ use futures::future::join_all;
 use protocol::lite::is_parent;
 
 use crate::cache::AdminResponseCacheReader;
-use crate::pages::lite::{self, LiteTopicRow, ParentTopicSummary};
+use crate::pages::lite::{self, LiteParentTopicSummary, LiteTopicRow};
 use crate::pages::topics::TopicBrokerRow;
 
 /// `None` unless the topic is a parent of lite topics. `wanted` names one of them, or is empty.
@@ -13,7 +13,7 @@ pub(super) async fn parent(
     topic: &str,
     brokers: &[TopicBrokerRow],
     wanted: &str,
-) -> Option<ParentTopicSummary> {
+) -> Option<LiteParentTopicSummary> {
     let mut configs = brokers.iter().filter_map(|broker| broker.config.as_ref());
     if !configs.any(|config| is_parent(&config.attributes)) {
         return None;

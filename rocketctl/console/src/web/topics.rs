@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use admin::{
-    AdminError, SendResult, TopicChange, TopicChangeReport, TopicPatch, publish_queues,
+    AdminError, BrokerTopicConfigDiff, SendResult, TopicChangeReport, TopicPatch, publish_queues,
     route_brokers, select_broker_addr, send_to, unique_id,
 };
 use axum::extract::Path;
@@ -277,7 +277,7 @@ async fn plan(
     change: &ConsoleMutationRequest,
     name: &str,
     masters: &BTreeMap<String, String>,
-) -> Result<Vec<TopicChange>, ConsolePageError> {
+) -> Result<Vec<BrokerTopicConfigDiff>, ConsolePageError> {
     let (patch, addresses) = (settings(change)?, Vec::from_iter(masters.values().cloned()));
     let default = TopicConfig::new(name, DEFAULT_QUEUES, PERM_READ | PERM_WRITE);
     let admin = change.context.cluster.admin();
@@ -290,7 +290,7 @@ async fn apply(
     title: &'static str,
     name: &str,
     masters: BTreeMap<String, String>,
-    changes: &[TopicChange],
+    changes: &[BrokerTopicConfigDiff],
 ) -> Response {
     let admin = change.context.cluster.admin();
     let report = admin.apply_topic_changes(changes).await;
@@ -329,7 +329,8 @@ pub(super) async fn change(Path(name): Path<String>, change: ConsoleMutationRequ
         Ok(route) => route_brokers(&route),
         Err(problem) => return problem.show(&change.context),
     };
-    let is_refused = |c: &TopicChange| c.hiding_reason().is_some() && change.get("hide").is_empty();
+    let is_refused =
+        |c: &BrokerTopicConfigDiff| c.hiding_reason().is_some() && change.get("hide").is_empty();
     let problem = match plan(&change, &name, &masters).await {
         Ok(changes) if changes.iter().any(|c| c.before.is_none()) => {
             ConsolePageError::not_found(format!("A broker no longer has the topic {name}."))

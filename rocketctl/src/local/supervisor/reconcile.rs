@@ -27,7 +27,7 @@ use operator_executor::{
 use remoting::RemotingClient;
 
 use super::LocalClusterSupervisor;
-use crate::local::plan::{self as local_plan, LocalPod, ServerKind};
+use crate::local::plan::{self as local_plan, LocalPodSpec, ServerKind};
 use crate::manifest::ClusterManifest;
 use crate::state::secrets::{self, KubeSecretsByName, LocalClusterCredentials};
 use crate::state::{LocalClusterPhase, LocalPodPhase, LocalPodState};
@@ -151,7 +151,7 @@ impl LocalClusterSupervisor {
     ) -> Option<String> {
         desired_pods(cluster).into_iter().find_map(|desired| {
             let (pod, handle) = (observed.pod(&desired.pod)?, self.pods.get(&desired.pod)?);
-            let lacks_keys = pod.server.is_none() && handle.started_as != handle.pod;
+            let lacks_keys = pod.server.is_none() && handle.spec_at_start != handle.pod;
             (pod.revision.is_none() || lacks_keys).then_some(desired.pod)
         })
     }
@@ -209,7 +209,7 @@ impl LocalClusterSupervisor {
         })
     }
 
-    fn desired_pod(&self, name: &str) -> Option<&Arc<LocalPod>> {
+    fn desired_pod(&self, name: &str) -> Option<&Arc<LocalPodSpec>> {
         self.desired.iter().find(|pod| pod.name == name)
     }
 
@@ -274,7 +274,7 @@ impl LocalClusterSupervisor {
     fn adapt_reports(&self, observed: &mut ObservedCluster) {
         // On a single address, a broker learns of a new name server only by a restart. So that
         // restart can wait neither for its registration nor for the name server's readiness.
-        let has_old_list = |pod: &LocalPod| {
+        let has_old_list = |pod: &LocalPodSpec| {
             self.desired_pod(&pod.name)
                 .is_some_and(|new| new.fixed_name_servers() != pod.fixed_name_servers())
         };
@@ -311,7 +311,7 @@ impl LocalClusterSupervisor {
         let local = local_plan::plan(&plan.objects, secrets, &mut addresses, &directory.path)?;
         let desired: Vec<_> = local.pods.into_iter().map(Arc::new).collect();
         // The last call may have been cancelled before it reached every pod.
-        let is_applied = |pod: &Arc<LocalPod>| {
+        let is_applied = |pod: &Arc<LocalPodSpec>| {
             self.pods
                 .get(&pod.name)
                 .is_some_and(|handle| handle.pod == *pod || !handle.pod.needs_no_restart(pod))

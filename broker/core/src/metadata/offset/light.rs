@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use protocol::lite::parse_queue_name;
 use store::LightQueueMap;
 
-use super::{ConsumerOffsetManager, GroupTopicOffsets, GroupTopicOffsetsCell};
+use super::{ConsumerOffsetManager, ConsumerTopicOffsets, ConsumerTopicOffsetsMutex};
 
 /// With more idle offsets than this, the JSON file and the response to 43 leave them out while the
 /// state log has them. It is the number of light queues that Apache's broker allowed before 5.5.
@@ -26,14 +26,14 @@ pub(super) type LightQueueOffsetsByGroup = HashMap<Box<str>, LightQueueMap<i64>>
 
 /// Groups and light queues that have a cell.
 #[derive(Debug, Default)]
-pub(super) struct ActiveLightOffsetKeys {
+pub(super) struct ActiveLightQueueOffsetKeys {
     new: Vec<(Box<str>, Box<str>)>,
     still_in_use: VecDeque<(Box<str>, Box<str>)>,
 }
 
 /// Where the offsets of a group on a topic are.
-pub(super) enum GroupTopicOffsetsLocation {
-    Cell(Arc<GroupTopicOffsetsCell>),
+pub(super) enum ActiveOrIdleConsumerOffsets {
+    Cell(Arc<ConsumerTopicOffsetsMutex>),
     /// The offset of queue 0, if there is one.
     Idle(Option<i64>),
 }
@@ -76,7 +76,7 @@ fn count(table: &LightQueueOffsetsByGroup) -> usize {
     table.values().map(LightQueueMap::len).sum()
 }
 
-impl GroupTopicOffsets {
+impl ConsumerTopicOffsets {
     /// The value that says everything about these offsets, or -1 if there is nothing to say.
     pub(super) fn as_idle(&self) -> Option<i64> {
         let offset = self.committed.get(&0).copied().unwrap_or(-1);
@@ -91,13 +91,13 @@ impl GroupTopicOffsets {
 
 impl ConsumerOffsetManager {
     #[inline]
-    pub(super) fn place(&self, group: &str, topic: &str) -> GroupTopicOffsetsLocation {
+    pub(super) fn place(&self, group: &str, topic: &str) -> ActiveOrIdleConsumerOffsets {
         let groups = self.groups.read();
         match groups.get(group).and_then(|topics| topics.get(topic)) {
-            Some(cell) => GroupTopicOffsetsLocation::Cell(Arc::clone(cell)),
+            Some(cell) => ActiveOrIdleConsumerOffsets::Cell(Arc::clone(cell)),
             None => {
                 let idle = self.idle_light_offsets.read();
-                GroupTopicOffsetsLocation::Idle(
+                ActiveOrIdleConsumerOffsets::Idle(
                     idle.get(group).and_then(|of| of.get(topic)).copied(),
                 )
             }
@@ -106,10 +106,10 @@ impl ConsumerOffsetManager {
 
     /// A new cell, with the idle offset if there is one. The table of cells must be locked for
     /// writing.
-    pub(super) fn new_cell(&self, group: &str, topic: &str) -> Arc<GroupTopicOffsetsCell> {
-        let cell = GroupTopicOffsetsCell::default();
+    pub(super) fn new_cell(&self, group: &str, topic: &str) -> Arc<ConsumerTopicOffsetsMutex> {
+        let cell = ConsumerTopicOffsetsMutex::default();
         if store::is_light_queue(topic) {
-            (self.light_cells.lock().new).push((group.into(), topic.into()));
+            (self.active_light_queue_keys.lock().new).push((group.into(), topic.into()));
             let idle = take_idle(&mut self.idle_light_offsets.write(), group, topic);
             (cell.offsets.lock().committed).extend(idle.map(|offset| (0, offset)));
         }
@@ -121,7 +121,7 @@ impl ConsumerOffsetManager {
     pub(super) fn activate(
         &self,
         select: impl Fn(&str, i64) -> bool,
-    ) -> Vec<Arc<GroupTopicOffsetsCell>> {
+    ) -> Vec<Arc<ConsumerTopicOffsetsMutex>> {
         let mut keys = Vec::new();
         for (group, queues) in self.idle_light_offsets.read().iter() {
             queues.visit(|queue, offset| {
@@ -137,7 +137,8 @@ impl ConsumerOffsetManager {
     /// this, so that it does not happen while the log reads or replaces all offsets.
     pub(crate) fn release_light_cells(&self) {
         let keys = {
-            let ActiveLightOffsetKeys { new, still_in_use } = &mut *self.light_cells.lock();
+            let ActiveLightQueueOffsetKeys { new, still_in_use } =
+                &mut *self.active_light_queue_keys.lock();
             let mut keys = std::mem::take(new);
             keys.extend(still_in_use.drain(..still_in_use.len().min(RETRIED_CELLS)));
             keys
@@ -154,7 +155,7 @@ impl ConsumerOffsetManager {
                 let is_used = Arc::strong_count(cell) > 1;
                 let idle = (!is_used).then(|| cell.offsets.lock().as_idle());
                 let Some(offset) = idle.flatten() else {
-                    (self.light_cells.lock().still_in_use)
+                    (self.active_light_queue_keys.lock().still_in_use)
                         .push_back((group.clone(), queue.clone()));
                     continue;
                 };
@@ -205,7 +206,7 @@ impl ConsumerOffsetManager {
                 groups.insert(group.clone());
             }
         }
-        let keys = self.light_cells.lock();
+        let keys = self.active_light_queue_keys.lock();
         for (group, queue) in keys.new.iter().chain(&keys.still_in_use) {
             let is_of_parent = |(parent, _)| parents.contains(parent);
             if parse_queue_name(queue).is_some_and(is_of_parent) && !groups.contains(group) {
@@ -217,7 +218,7 @@ impl ConsumerOffsetManager {
             for queue in queues {
                 if !matches!(
                     self.place(group, queue),
-                    GroupTopicOffsetsLocation::Idle(None)
+                    ActiveOrIdleConsumerOffsets::Idle(None)
                 ) {
                     let cell = self.cell_or_insert(group, queue);
                     let mut offsets = cell.offsets.lock();
@@ -236,7 +237,7 @@ impl ConsumerOffsetManager {
     /// change.
     pub fn light_offset_count(&self) -> usize {
         let idle = count(&self.idle_light_offsets.read());
-        let keys = self.light_cells.lock();
+        let keys = self.active_light_queue_keys.lock();
         idle + keys.new.len() + keys.still_in_use.len()
     }
 

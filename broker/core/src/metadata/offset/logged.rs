@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use serde::{Deserialize, Serialize};
 
 use super::light::{LightQueueOffsetsByGroup, remove_deleted, set_idle, take_idle};
-use super::{ConsumerOffsetManager, GroupTopicOffsets};
+use super::{ConsumerOffsetManager, ConsumerTopicOffsets};
 use crate::metadata::merge::{self, NO_OFFSET};
 
 /// Offsets of one group on some queues of one topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ConsumerOffsetRow {
+pub(crate) struct ConsumerOffsetStateLogRow {
     pub(crate) group: String,
     pub(crate) topic: String,
     /// Queue id and offset; `None` removes the offset.
@@ -23,13 +23,13 @@ pub(crate) struct ConsumerOffsetRow {
 
 /// What some records of the log say about one queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LoggedConsumerOffset {
+pub(crate) struct StateLogConsumerOffset {
     pub(crate) offset: Option<i64>,
     pub(crate) is_reset_pending: bool,
 }
 
-impl LoggedConsumerOffset {
-    /// From a value of [`LoggedOffsetTable::light_queues`].
+impl StateLogConsumerOffset {
+    /// From a value of [`StateLogOffsetTable::light_queues`].
     fn of_light(offset: i64) -> Self {
         Self {
             offset: (offset >= 0).then_some(offset),
@@ -40,15 +40,15 @@ impl LoggedConsumerOffset {
 
 /// What some records of the log say about offsets.
 #[derive(Debug, Default)]
-pub(crate) struct LoggedOffsetTable {
+pub(crate) struct StateLogOffsetTable {
     /// By group, topic and queue id.
-    queues: HashMap<String, HashMap<String, BTreeMap<i32, LoggedConsumerOffset>>>,
+    queues: HashMap<String, HashMap<String, BTreeMap<i32, StateLogConsumerOffset>>>,
     /// Those of light queues that can be idle; [`NO_OFFSET`] if they are removed.
     pub(super) light_queues: LightQueueOffsetsByGroup,
 }
 
-impl LoggedOffsetTable {
-    pub(crate) fn push(&mut self, row: ConsumerOffsetRow) {
+impl StateLogOffsetTable {
+    pub(crate) fn push(&mut self, row: ConsumerOffsetStateLogRow) {
         let mut others = Vec::new();
         for (queue_id, offset) in row.queues {
             let is_reset_pending = row.reset_queue_ids.contains(&queue_id);
@@ -59,7 +59,7 @@ impl LoggedOffsetTable {
                 }
                 take_idle(&mut self.light_queues, &row.group, &row.topic);
             }
-            let logged = LoggedConsumerOffset {
+            let logged = StateLogConsumerOffset {
                 offset,
                 is_reset_pending,
             };
@@ -99,9 +99,9 @@ impl LoggedOffsetTable {
     }
 }
 
-impl GroupTopicOffsets {
+impl ConsumerTopicOffsets {
     /// Takes the master's offset, unless one that was committed to this slave is newer.
-    fn apply(&mut self, queue_id: i32, logged: LoggedConsumerOffset) {
+    fn apply(&mut self, queue_id: i32, logged: StateLogConsumerOffset) {
         let own = self
             .slave_commit_bases
             .remove(&queue_id)
@@ -129,8 +129,8 @@ impl GroupTopicOffsets {
         (group, topic): (&str, &str),
         queue_ids: &[i32],
         per_row: usize,
-    ) -> Vec<ConsumerOffsetRow> {
-        let row = |ids: &[i32]| ConsumerOffsetRow {
+    ) -> Vec<ConsumerOffsetStateLogRow> {
+        let row = |ids: &[i32]| ConsumerOffsetStateLogRow {
             group: group.to_owned(),
             topic: topic.to_owned(),
             queues: ids
@@ -150,7 +150,7 @@ impl GroupTopicOffsets {
 impl ConsumerOffsetManager {
     /// Takes the log's offsets of light queues although the file is newer, if it has none: it may
     /// have left them out.
-    pub(crate) fn restore_omitted(&self, mut logged: LoggedOffsetTable) {
+    pub(crate) fn restore_omitted(&self, mut logged: StateLogOffsetTable) {
         remove_deleted(&mut logged.light_queues);
         let _groups = self.groups.write();
         if self.light_offset_count() == 0 {
@@ -174,7 +174,7 @@ impl ConsumerOffsetManager {
     pub(super) fn mark_unlogged(
         &self,
         (group, topic): (&str, &str),
-        offsets: &mut GroupTopicOffsets,
+        offsets: &mut ConsumerTopicOffsets,
         queue_id: i32,
     ) {
         if self.is_replica() {
@@ -206,7 +206,7 @@ impl ConsumerOffsetManager {
         }
         for (group, topics) in self.groups.read().iter() {
             for (topic, cell) in topics {
-                let GroupTopicOffsets {
+                let ConsumerTopicOffsets {
                     slave_commit_bases,
                     committed,
                     ..
@@ -238,7 +238,7 @@ impl ConsumerOffsetManager {
     }
 
     /// The offsets that have changed since they were last taken.
-    pub(crate) fn take_unlogged(&self, queues_per_row: usize) -> Vec<ConsumerOffsetRow> {
+    pub(crate) fn take_unlogged(&self, queues_per_row: usize) -> Vec<ConsumerOffsetStateLogRow> {
         let keys = std::mem::take(&mut *self.unlogged_group_topics.lock());
         let mut rows = Vec::with_capacity(keys.len());
         for (group, topic) in &keys {
@@ -252,7 +252,7 @@ impl ConsumerOffsetManager {
     }
 
     /// Undoes [`Self::take_unlogged`], because the log has refused the rows.
-    pub(crate) fn restore_unlogged(&self, rows: &[ConsumerOffsetRow]) {
+    pub(crate) fn restore_unlogged(&self, rows: &[ConsumerOffsetStateLogRow]) {
         for row in rows {
             if let Some(cell) = self.cell(&row.group, &row.topic) {
                 let mut offsets = cell.offsets.lock();
@@ -264,7 +264,7 @@ impl ConsumerOffsetManager {
     }
 
     /// All offsets but the [idle](Self::visit_idle) ones, sorted by group and topic.
-    pub(crate) fn rows(&self, queues_per_row: usize) -> Vec<ConsumerOffsetRow> {
+    pub(crate) fn rows(&self, queues_per_row: usize) -> Vec<ConsumerOffsetStateLogRow> {
         let mut rows = Vec::new();
         for (group, topics) in self.groups.read().iter() {
             for (topic, cell) in topics {
@@ -279,7 +279,7 @@ impl ConsumerOffsetManager {
 
     /// Replaces the table by that of the log. Offsets that were committed here and that the master
     /// does not have yet are kept.
-    pub(crate) fn replace_from_log(&self, mut table: LoggedOffsetTable) {
+    pub(crate) fn replace_from_log(&self, mut table: StateLogOffsetTable) {
         self.clear_unlogged();
         let mut emptied = Vec::new();
         let mut light = std::mem::take(&mut table.light_queues);
@@ -291,7 +291,7 @@ impl ConsumerOffsetManager {
                 let mut offsets = cell.offsets.lock();
                 let first = take_idle(&mut light, group, topic);
                 if let Some(offset) = first {
-                    offsets.apply(0, LoggedConsumerOffset::of_light(offset));
+                    offsets.apply(0, StateLogConsumerOffset::of_light(offset));
                 }
                 let is_missing = |id: &i32| {
                     logged.is_none_or(|queues| !queues.contains_key(id))
@@ -299,7 +299,7 @@ impl ConsumerOffsetManager {
                 };
                 let missing = Vec::from_iter(offsets.committed.keys().copied().filter(is_missing));
                 for queue_id in &missing {
-                    offsets.apply(*queue_id, LoggedConsumerOffset::default());
+                    offsets.apply(*queue_id, StateLogConsumerOffset::default());
                 }
                 if !missing.is_empty() {
                     emptied.push((group.clone(), topic.clone()));
@@ -314,13 +314,13 @@ impl ConsumerOffsetManager {
     }
 
     /// Applies changes that the master has logged.
-    pub(crate) fn update_from_log(&self, changes: &LoggedOffsetTable) {
+    pub(crate) fn update_from_log(&self, changes: &StateLogOffsetTable) {
         for (group, queues) in &changes.light_queues {
             queues.visit(|queue, offset| {
                 let groups = self.groups.read();
                 match groups.get(group).and_then(|topics| topics.get(queue)) {
                     Some(cell) => {
-                        (cell.offsets.lock()).apply(0, LoggedConsumerOffset::of_light(*offset))
+                        (cell.offsets.lock()).apply(0, StateLogConsumerOffset::of_light(*offset))
                     }
                     None => set_idle(&mut self.idle_light_offsets.write(), group, queue, *offset),
                 }

@@ -20,10 +20,10 @@ use runtime::sync::{Mutex, RwLock};
 use store::{Clock, LIGHT_QUEUE_PREFIX};
 
 use self::light::{
-    ActiveLightOffsetKeys, GroupTopicOffsetsLocation, LightQueueOffsetsByGroup, is_lite_queue_of,
-    set_idle,
+    ActiveLightQueueOffsetKeys, ActiveOrIdleConsumerOffsets, LightQueueOffsetsByGroup,
+    is_lite_queue_of, set_idle,
 };
-pub(crate) use self::logged::{ConsumerOffsetRow, LoggedOffsetTable};
+pub(crate) use self::logged::{ConsumerOffsetStateLogRow, StateLogOffsetTable};
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::merge;
@@ -41,17 +41,17 @@ pub type ConsumerOffsetsByQueue = BTreeMap<i32, i64>;
 
 static NO_OFFSETS: ConsumerOffsetsByQueue = ConsumerOffsetsByQueue::new();
 
-type ConsumerOffsetsByTopic = HashMap<Box<str>, Arc<GroupTopicOffsetsCell>>;
+type ConsumerOffsetsByTopic = HashMap<Box<str>, Arc<ConsumerTopicOffsetsMutex>>;
 
 /// The offsets of one group on one topic. They are found with two look-ups, and then changed under
 /// their own lock.
 #[derive(Debug, Default)]
-struct GroupTopicOffsetsCell {
-    offsets: Mutex<GroupTopicOffsets>,
+struct ConsumerTopicOffsetsMutex {
+    offsets: Mutex<ConsumerTopicOffsets>,
 }
 
 #[derive(Debug, Default, Clone)]
-struct GroupTopicOffsets {
+struct ConsumerTopicOffsets {
     committed: ConsumerOffsetsByQueue,
     pulled: ConsumerOffsetsByQueue,
     pending_resets: ConsumerOffsetsByQueue,
@@ -84,7 +84,7 @@ pub struct ConsumerOffsetManager {
     groups: RwLock<HashMap<Box<str>, ConsumerOffsetsByTopic>>,
     /// The offsets of light queues that have no cell ([`light`]). Locked after `groups`.
     idle_light_offsets: RwLock<LightQueueOffsetsByGroup>,
-    light_cells: Mutex<ActiveLightOffsetKeys>,
+    active_light_queue_keys: Mutex<ActiveLightQueueOffsetKeys>,
     /// See [`Self::set_logged`] and [`Self::export_light_offsets`].
     uses_state_log: AtomicBool,
     exports_light_offsets: AtomicBool,
@@ -96,13 +96,13 @@ pub struct ConsumerOffsetManager {
     persist_lock: Mutex<()>,
     /// Whether this table is a copy of a master's. Then offsets that are committed here are noted.
     is_replica: AtomicBool,
-    /// False if no cell has [`GroupTopicOffsets::slave_commit_bases`] queues.
+    /// False if no cell has [`ConsumerTopicOffsets::slave_commit_bases`] queues.
     may_have_slave_commits: AtomicBool,
     /// See [`Self::slave_commits_checked_offset`].
     slave_commits_checked_offset: AtomicI64,
     /// By topic: queues whose end is not known yet, and offsets that may be beyond it.
-    unchecked: Mutex<HashMap<Box<str>, OffsetsAwaitingQueueEndCheck>>,
-    /// Groups and topics with [`GroupTopicOffsets::unlogged_queue_ids`] queues. Locked after a
+    unchecked: Mutex<HashMap<Box<str>, ConsumerOffsetsToClamp>>,
+    /// Groups and topics with [`ConsumerTopicOffsets::unlogged_queue_ids`] queues. Locked after a
     /// cell.
     unlogged_group_topics: Mutex<Vec<(Box<str>, Box<str>)>>,
     /// See [`Self::state_log_offset`].
@@ -112,11 +112,11 @@ pub struct ConsumerOffsetManager {
 }
 
 #[derive(Debug, Default)]
-struct OffsetsAwaitingQueueEndCheck {
+struct ConsumerOffsetsToClamp {
     /// By queue: the highest offset of any group when the end was requested. Later commits come
     /// from consumers that have read here.
     max_offset_by_queue: BTreeMap<i32, i64>,
-    groups: Vec<(Box<str>, Arc<GroupTopicOffsetsCell>)>,
+    groups: Vec<(Box<str>, Arc<ConsumerTopicOffsetsMutex>)>,
 }
 
 /// The result of a commit, through request 15 or with a pull.
@@ -130,7 +130,7 @@ pub enum OffsetCommitOutcome {
 /// The topics of a group whose offsets meet a condition, without lite queues.
 fn topics_where(
     topics: Option<&ConsumerOffsetsByTopic>,
-    is_wanted: impl Fn(&GroupTopicOffsets) -> bool,
+    is_wanted: impl Fn(&ConsumerTopicOffsets) -> bool,
 ) -> BTreeSet<String> {
     let all = topics.into_iter().flatten();
     all.filter(|(topic, _)| protocol::lite::parse_queue_name(topic).is_none())
@@ -198,7 +198,7 @@ impl ConsumerOffsetManager {
             clock,
             groups: RwLock::default(),
             idle_light_offsets: RwLock::default(),
-            light_cells: Mutex::default(),
+            active_light_queue_keys: Mutex::default(),
             uses_state_log: AtomicBool::new(false),
             exports_light_offsets: AtomicBool::new(false),
             data_version: Mutex::new(DataVersion::default()),
@@ -238,10 +238,10 @@ impl ConsumerOffsetManager {
                 );
                 continue;
             };
-            let offsets = GroupTopicOffsets {
+            let offsets = ConsumerTopicOffsets {
                 committed: offsets,
                 slave_commit_bases: own.remove(&key).unwrap_or_default(),
-                ..GroupTopicOffsets::default()
+                ..ConsumerTopicOffsets::default()
             };
             match offsets.as_idle().filter(|_| store::is_light_queue(topic)) {
                 Some(offset) if self.cell(group, topic).is_none() => {
@@ -282,7 +282,7 @@ impl ConsumerOffsetManager {
     fn set(
         &self,
         key: (&str, &str),
-        offsets: &mut GroupTopicOffsets,
+        offsets: &mut ConsumerTopicOffsets,
         queue_id: i32,
         offset: i64,
     ) -> Option<i64> {
@@ -301,7 +301,7 @@ impl ConsumerOffsetManager {
     fn end_reset(
         &self,
         key: (&str, &str),
-        offsets: &mut GroupTopicOffsets,
+        offsets: &mut ConsumerTopicOffsets,
         queue_id: i32,
     ) -> Option<i64> {
         let target = offsets.pending_resets.remove(&queue_id)?;
@@ -332,7 +332,7 @@ impl ConsumerOffsetManager {
                 let mut offsets = cell.offsets.lock();
                 // Only the log says when a reset ends.
                 offsets.pending_resets.clear();
-                let GroupTopicOffsets {
+                let ConsumerTopicOffsets {
                     committed,
                     slave_commit_bases,
                     ..
@@ -365,7 +365,7 @@ impl ConsumerOffsetManager {
                 continue;
             };
             let is_empty =
-                |cell: &Arc<GroupTopicOffsetsCell>| cell.offsets.lock().committed.is_empty();
+                |cell: &Arc<ConsumerTopicOffsetsMutex>| cell.offsets.lock().committed.is_empty();
             if topics.get(&topic).is_some_and(is_empty) {
                 topics.remove(&topic);
             }
@@ -451,7 +451,7 @@ impl ConsumerOffsetManager {
         extend: impl Fn(&str, i64),
     ) {
         let _cells = self.activate(|queue, at| known_end(queue, 0).is_none_or(|end| at > end));
-        let mut unchecked: HashMap<Box<str>, OffsetsAwaitingQueueEndCheck> = HashMap::new();
+        let mut unchecked: HashMap<Box<str>, ConsumerOffsetsToClamp> = HashMap::new();
         for (group, topics) in self.groups.read().iter() {
             for (topic, cell) in topics {
                 let of_topic = match unchecked.get_mut(topic) {
@@ -591,10 +591,10 @@ impl ConsumerOffsetManager {
     /// The committed offset; `None` if the group has never committed one for this queue.
     pub fn query(&self, group: &str, topic: &str, queue_id: i32) -> Option<i64> {
         let offset = match self.place(group, topic) {
-            GroupTopicOffsetsLocation::Cell(cell) => {
+            ActiveOrIdleConsumerOffsets::Cell(cell) => {
                 *cell.offsets.lock().committed.get(&queue_id)?
             }
-            GroupTopicOffsetsLocation::Idle(offset) => offset.filter(|_| queue_id == 0)?,
+            ActiveOrIdleConsumerOffsets::Idle(offset) => offset.filter(|_| queue_id == 0)?,
         };
         (offset >= 0).then_some(offset)
     }
@@ -603,8 +603,8 @@ impl ConsumerOffsetManager {
     /// the committed offset.
     pub fn position(&self, group: &str, topic: &str, queue_id: i32) -> (Option<i64>, Option<i64>) {
         let cell = match self.place(group, topic) {
-            GroupTopicOffsetsLocation::Cell(cell) => cell,
-            GroupTopicOffsetsLocation::Idle(offset) => {
+            ActiveOrIdleConsumerOffsets::Cell(cell) => cell,
+            ActiveOrIdleConsumerOffsets::Idle(offset) => {
                 return (None, offset.filter(|_| queue_id == 0));
             }
         };
@@ -663,8 +663,8 @@ impl ConsumerOffsetManager {
     /// All committed offsets of a group on a topic.
     pub fn offsets(&self, group: &str, topic: &str) -> Option<ConsumerOffsetsByQueue> {
         let offsets = match self.place(group, topic) {
-            GroupTopicOffsetsLocation::Cell(cell) => cell.offsets.lock().committed.clone(),
-            GroupTopicOffsetsLocation::Idle(offset) => [(0, offset?)].into(),
+            ActiveOrIdleConsumerOffsets::Cell(cell) => cell.offsets.lock().committed.clone(),
+            ActiveOrIdleConsumerOffsets::Idle(offset) => [(0, offset?)].into(),
         };
         (!offsets.is_empty()).then_some(offsets)
     }
@@ -792,7 +792,7 @@ impl ConsumerOffsetManager {
         let mut light: BTreeMap<String, i64> = BTreeMap::new();
         let mut topics_of_group: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         let omits_light = self.omits_light_offsets();
-        let mut add = |group: &str, topic: &str, cell: &GroupTopicOffsets| {
+        let mut add = |group: &str, topic: &str, cell: &ConsumerTopicOffsets| {
             let key = key_of(topic, group);
             if *key <= *after
                 || omits_light && cell.slave_commit_bases.is_empty() && store::is_light_queue(topic)
@@ -825,9 +825,9 @@ impl ConsumerOffsetManager {
             .filter(|_| !omits_light)
         {
             queues.visit(|queue, offset| {
-                let cell = GroupTopicOffsets {
+                let cell = ConsumerTopicOffsets {
                     committed: [(0, *offset)].into(),
-                    ..GroupTopicOffsets::default()
+                    ..ConsumerTopicOffsets::default()
                 };
                 add(group, queue, &cell);
             });
@@ -893,11 +893,11 @@ impl ConsumerOffsetManager {
         self.file_bytes.load(Ordering::Relaxed)
     }
 
-    fn cell(&self, group: &str, topic: &str) -> Option<Arc<GroupTopicOffsetsCell>> {
+    fn cell(&self, group: &str, topic: &str) -> Option<Arc<ConsumerTopicOffsetsMutex>> {
         self.groups.read().get(group)?.get(topic).cloned()
     }
 
-    fn cell_or_insert(&self, group: &str, topic: &str) -> Arc<GroupTopicOffsetsCell> {
+    fn cell_or_insert(&self, group: &str, topic: &str) -> Arc<ConsumerTopicOffsetsMutex> {
         if let Some(cell) = self.cell(group, topic) {
             return cell;
         }

@@ -400,7 +400,7 @@ pub fn is_system_group(group: &str) -> bool {
 
 /// Why a text is not a valid name for a consumer group.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidGroupName {
+pub enum InvalidConsumerGroupName {
     #[error("The specified group is blank.")]
     Blank,
     #[error(
@@ -412,18 +412,20 @@ pub enum InvalidGroupName {
 }
 
 /// Checks the name of a consumer group (upstream `TopicValidator.validateGroup`).
-pub fn validate_group(group: &str) -> Result<(), InvalidGroupName> {
+pub fn validate_group(group: &str) -> Result<(), InvalidConsumerGroupName> {
     if group.trim().is_empty() {
-        return Err(InvalidGroupName::Blank);
+        return Err(InvalidConsumerGroupName::Blank);
     }
     if !group
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'%' | b'|' | b'_' | b'-'))
     {
-        return Err(InvalidGroupName::IllegalCharacters(group.to_owned()));
+        return Err(InvalidConsumerGroupName::IllegalCharacters(
+            group.to_owned(),
+        ));
     }
     if group.len() > GROUP_MAX_LENGTH {
-        return Err(InvalidGroupName::TooLong);
+        return Err(InvalidConsumerGroupName::TooLong);
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use arc_swap::ArcSwap;
 use config::broker::{BrokerConfig, MAX_QUEUES_PER_TOPIC};
 use protocol::body::{DataVersion, TopicConfig};
 use protocol::constants::{AUTO_CREATE_TOPIC_KEY_TOPIC, RETRY_GROUP_TOPIC_PREFIX};
-use protocol::placement::{OrderQueues, is_placed};
+use protocol::placement::{OrderTopicQueueCounts, is_placed};
 use protocol::quota::Quota;
 use protocol::static_topic::QueueMappingError;
 use protocol::{json, lite};
@@ -27,7 +27,7 @@ use runtime::sync::{Mutex, RwLock};
 use store::{Clock, ConsumeQueue, MessageStore, PutError};
 
 pub use self::name::{InvalidTopicName, MAX_RETRY_TOPIC_BYTES, MAX_TOPIC_BYTES, validate_name};
-use self::placement::{OrderTopicQueueLayout, PlacementSyncRounds};
+use self::placement::{OrderTopicQueueLayout, OrderTopicSyncRoundTracker};
 pub use self::table::TopicTable;
 use self::table::{TopicsByName, TopicsFile};
 use crate::config_file;
@@ -211,7 +211,7 @@ impl Topic {
     }
 
     /// The write queues of all broker groups, if they count for this topic and are known.
-    pub fn order_queues(&self) -> Option<&OrderQueues> {
+    pub fn order_queues(&self) -> Option<&OrderTopicQueueCounts> {
         self.placement.as_ref()?.queues.as_ref()
     }
 
@@ -313,7 +313,7 @@ pub struct TopicConfigManager {
     registrar: NamesrvRegistrar,
     unlogged: Arc<UnloggedMetadataChanges>,
     /// The rounds that keep each [`OrderTopicQueueLayout`] up to date.
-    pub placement_rounds: PlacementSyncRounds,
+    pub placement_rounds: OrderTopicSyncRoundTracker,
 }
 
 impl TopicConfigManager {
@@ -367,7 +367,7 @@ impl TopicConfigManager {
             clock,
             registrar,
             unlogged,
-            placement_rounds: PlacementSyncRounds::default(),
+            placement_rounds: OrderTopicSyncRoundTracker::default(),
         })
     }
 

@@ -1,4 +1,4 @@
-//! How a broker group knows the [`OrderQueues`] of its topics.
+//! How a broker group knows the [`OrderTopicQueueCounts`] of its topics.
 //!
 //! The name servers know only the groups that are up. So each group keeps the list of all queues in
 //! an attribute of the topic, and its master corrects it in rounds, in which it asks the other
@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use protocol::body::TopicConfig;
 use protocol::constants::{ORDER_PLACEMENT, PLACEMENT_CLUSTER};
-use protocol::placement::{ORDER_QUEUES, OrderQueues, is_placed};
+use protocol::placement::{ORDER_QUEUES, OrderTopicQueueCounts, is_placed};
 use store::PutError;
 use tokio::sync::{Notify, watch};
 
@@ -52,7 +52,7 @@ pub fn set_default_placement(
 /// The part of a [`Topic`] whose keys are spread over all broker groups.
 pub struct OrderTopicQueueLayout {
     /// `None` until the first round that has reached all registered masters.
-    pub queues: Option<OrderQueues>,
+    pub queues: Option<OrderTopicQueueCounts>,
     /// The round that the first send has asked for. Tools create or change a topic on one group
     /// after the other, so an earlier round may have seen only some of that.
     pub first_sync_round: OnceLock<u64>,
@@ -66,7 +66,7 @@ impl OrderTopicQueueLayout {
         };
         is_placed(config).then(|| {
             Box::new(Self {
-                queues: OrderQueues::of(config),
+                queues: OrderTopicQueueCounts::of(config),
                 first_sync_round: first_round().unwrap_or_default(),
             })
         })
@@ -83,14 +83,14 @@ impl Topic {
 
 /// Starts and counts the rounds. They run one after the other, and are numbered from 1.
 #[derive(Default)]
-pub struct PlacementSyncRounds {
+pub struct OrderTopicSyncRoundTracker {
     round_requested: Notify,
     must_announce: AtomicBool,
     last_started: AtomicU64,
     last_finished: watch::Sender<u64>,
 }
 
-impl PlacementSyncRounds {
+impl OrderTopicSyncRoundTracker {
     /// Asks for a round that begins after this call, and returns its number.
     pub fn request(&self) -> u64 {
         let number = self.last_started.load(Ordering::SeqCst) + 1;
@@ -154,14 +154,14 @@ impl TopicConfigManager {
     pub fn update_order_queues(
         &self,
         own: &str,
-        next: impl Fn(&Topic, &OrderTopicQueueLayout) -> Option<OrderQueues>,
+        next: impl Fn(&Topic, &OrderTopicQueueLayout) -> Option<OrderTopicQueueCounts>,
     ) -> Result<bool, PutError> {
         let _writing = self.write_lock.lock();
         let before = self.table.load_full();
         let changed = |topic: &Topic| {
             let placement = topic.placement.as_deref()?;
             let is_renamed = topic.former_order_writer(own).is_some();
-            let is_new = |queues: &OrderQueues| Some(queues) != placement.queues.as_ref();
+            let is_new = |queues: &OrderTopicQueueCounts| Some(queues) != placement.queues.as_ref();
             let queues = next(topic, placement).filter(|queues| is_renamed || is_new(queues))?;
             tracing::info!(topic = topic.name(), %queues, "the queues for ordered messages");
             let mut config = topic.config.clone();

@@ -24,7 +24,7 @@ pub(super) const MAX_ENTRY: usize = 11 + 2 * (32 + 8 * LEVELS) + MAX_TOPIC + TRA
 
 /// Positions in the journal. The one of level `l` is that of the newest earlier unit whose offset
 /// plus one is a multiple of `16^l`.
-pub(super) type SkipLinks = SmallVec<[u64; LEVELS]>;
+pub(super) type SkipListLinks = SmallVec<[u64; LEVELS]>;
 
 /// Number of links of the unit with this offset.
 pub(super) fn levels(offset: i64) -> usize {
@@ -69,15 +69,15 @@ impl LightQueueHead {
         self.min_offset >= self.max_offset
     }
 
-    pub(super) fn links(&self, levels: usize) -> SkipLinks {
+    pub(super) fn links(&self, levels: usize) -> SkipListLinks {
         let upper = self.upper_skip_links.as_deref().unwrap_or(&[0; LEVELS - 1]);
-        let mut links = SkipLinks::from_slice(&[self.last_unit_link]);
+        let mut links = SkipListLinks::from_slice(&[self.last_unit_link]);
         links.extend_from_slice(&upper[..levels - 1]);
         links
     }
 
     /// The links from which a search starts.
-    pub(super) fn all_links(&self) -> SkipLinks {
+    pub(super) fn all_links(&self) -> SkipListLinks {
         self.links(self.stored_levels())
     }
 
@@ -125,7 +125,7 @@ impl LightQueueHead {
     }
 }
 
-/// One message of a light queue. Its record is at the [`CommitLogPoint::position`] of the entry.
+/// One message of a light queue. Its record is at the [`CommitLogOrderKey::position`] of the entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LightQueueUnit {
     pub(super) queue_offset: i64,
@@ -134,12 +134,12 @@ pub(super) struct LightQueueUnit {
     pub(super) timestamp: i64,
     /// The queue was empty before.
     pub(super) is_first: bool,
-    pub(super) links: SkipLinks,
+    pub(super) links: SkipListLinks,
 }
 
 /// What the end of the table says about the journal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct JournalCoverage {
+pub(super) struct HeadTableJournalWatermarks {
     /// The table has all entries below this position.
     pub(super) complete_until: u64,
     /// It has none from this position on, and may have those in between.
@@ -149,20 +149,20 @@ pub(super) struct JournalCoverage {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum JournalChange {
+pub(super) enum JournalEntryPayload {
     Unit(LightQueueUnit),
     /// The queue's new state and, in the journal, the former one.
     Head(LightQueueHead, Option<LightQueueHead>),
     /// Only says how far the log has been read.
     Progress,
-    TableEnd(JournalCoverage),
+    TableEnd(HeadTableJournalWatermarks),
 }
 
 /// A place in the log: at a record, or before it. Orders never decrease within the journal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct CommitLogPoint(u64);
+pub(super) struct CommitLogOrderKey(u64);
 
-impl CommitLogPoint {
+impl CommitLogOrderKey {
     pub(super) fn before(position: u64) -> Self {
         Self(position.saturating_mul(2))
     }
@@ -178,9 +178,9 @@ impl CommitLogPoint {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct JournalEntry<'a> {
-    pub(super) log_point: CommitLogPoint,
+    pub(super) log_point: CommitLogOrderKey,
     pub(super) queue_name: &'a str,
-    pub(super) change: JournalChange,
+    pub(super) change: JournalEntryPayload,
 }
 
 struct FieldReader<'a>(&'a [u8]);
@@ -200,8 +200,8 @@ impl FieldReader<'_> {
         self.take().map(i64::from_be_bytes)
     }
 
-    fn links(&mut self, levels: usize) -> Option<SkipLinks> {
-        let mut links = SkipLinks::new();
+    fn links(&mut self, levels: usize) -> Option<SkipListLinks> {
+        let mut links = SkipListLinks::new();
         for _ in 0..levels {
             links.push(self.u64()?);
         }
@@ -219,29 +219,29 @@ impl<'a> JournalEntry<'a> {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
         let kind = match &self.change {
-            JournalChange::Unit(unit) => 1 + u8::from(unit.is_first),
-            JournalChange::Head(_, former) => 3 + u8::from(former.is_some()),
-            JournalChange::Progress => 5,
-            JournalChange::TableEnd(_) => 6,
+            JournalEntryPayload::Unit(unit) => 1 + u8::from(unit.is_first),
+            JournalEntryPayload::Head(_, former) => 3 + u8::from(former.is_some()),
+            JournalEntryPayload::Progress => 5,
+            JournalEntryPayload::TableEnd(_) => 6,
         };
         out.extend_from_slice(&[0, 0, kind]);
         out.extend_from_slice(&self.log_point.0.to_be_bytes());
         match &self.change {
-            JournalChange::Unit(unit) => {
+            JournalEntryPayload::Unit(unit) => {
                 out.extend_from_slice(&unit.queue_offset.to_be_bytes());
                 out.extend_from_slice(&unit.size.to_be_bytes());
                 out.extend_from_slice(&unit.tags_code.to_be_bytes());
                 out.extend_from_slice(&unit.timestamp.to_be_bytes());
                 encode_links(&unit.links, out);
             }
-            JournalChange::Head(head, former) => {
+            JournalEntryPayload::Head(head, former) => {
                 head.encode(out);
                 if let Some(former) = former {
                     former.encode(out);
                 }
             }
-            JournalChange::Progress => {}
-            JournalChange::TableEnd(end) => encode_links(
+            JournalEntryPayload::Progress => {}
+            JournalEntryPayload::TableEnd(end) => encode_links(
                 &[end.complete_until, end.partial_until, end.expired_until],
                 out,
             ),
@@ -262,11 +262,11 @@ impl<'a> JournalEntry<'a> {
             return None;
         }
         let mut fields = FieldReader(content.get(2..content.len().checked_sub(2)?)?);
-        let ([kind], log_point) = (fields.take()?, CommitLogPoint(fields.u64()?));
+        let ([kind], log_point) = (fields.take()?, CommitLogOrderKey(fields.u64()?));
         let change = match kind {
             1 | 2 => {
                 let queue_offset = fields.i64().filter(|n| (0..i64::MAX).contains(n))?;
-                JournalChange::Unit(LightQueueUnit {
+                JournalEntryPayload::Unit(LightQueueUnit {
                     queue_offset,
                     size: i32::from_be_bytes(fields.take()?),
                     tags_code: fields.i64()?,
@@ -275,13 +275,13 @@ impl<'a> JournalEntry<'a> {
                     links: fields.links(levels(queue_offset))?,
                 })
             }
-            3 => JournalChange::Head(LightQueueHead::decode(&mut fields)?, None),
-            4 => JournalChange::Head(
+            3 => JournalEntryPayload::Head(LightQueueHead::decode(&mut fields)?, None),
+            4 => JournalEntryPayload::Head(
                 LightQueueHead::decode(&mut fields)?,
                 Some(LightQueueHead::decode(&mut fields)?),
             ),
-            5 => JournalChange::Progress,
-            6 => JournalChange::TableEnd(JournalCoverage {
+            5 => JournalEntryPayload::Progress,
+            6 => JournalEntryPayload::TableEnd(HeadTableJournalWatermarks {
                 complete_until: fields.u64()?,
                 partial_until: fields.u64()?,
                 expired_until: fields.u64()?,
@@ -311,18 +311,18 @@ mod tests {
             tags_code: -1,
             timestamp: 7,
             is_first: true,
-            links: SkipLinks::from_slice(&[1, 2, 3]),
+            links: SkipListLinks::from_slice(&[1, 2, 3]),
         };
         let queue = "q".repeat(MAX_TOPIC);
         for change in [
-            JournalChange::Unit(unit),
-            JournalChange::Head(LightQueueHead::empty(3, 4), None),
-            JournalChange::Head(long.clone(), Some(long)),
-            JournalChange::Progress,
-            JournalChange::TableEnd(JournalCoverage::default()),
+            JournalEntryPayload::Unit(unit),
+            JournalEntryPayload::Head(LightQueueHead::empty(3, 4), None),
+            JournalEntryPayload::Head(long.clone(), Some(long)),
+            JournalEntryPayload::Progress,
+            JournalEntryPayload::TableEnd(HeadTableJournalWatermarks::default()),
         ] {
             let entry = JournalEntry {
-                log_point: CommitLogPoint::at(77),
+                log_point: CommitLogOrderKey::at(77),
                 queue_name: &queue,
                 change,
             };

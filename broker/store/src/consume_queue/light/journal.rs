@@ -26,25 +26,25 @@ pub(super) struct LightQueueJournal {
     /// A file that has reached this size gets no more entries.
     file_size: u64,
     /// Locked first, while files are written, synced, cut or deleted.
-    progress: Mutex<JournalProgress>,
+    progress: Mutex<JournalWatermarks>,
     files: RwLock<BTreeMap<u64, Arc<File>>>,
-    tail: Mutex<JournalTail>,
+    tail: Mutex<JournalTailBuffer>,
 }
 
 #[derive(Default)]
-struct JournalProgress {
+struct JournalWatermarks {
     written_position: u64,
     synced_position: u64,
 }
 
 #[derive(Default)]
-struct JournalTail {
-    /// Not greater than [`JournalProgress::written_position`].
+struct JournalTailBuffer {
+    /// Not greater than [`JournalWatermarks::written_position`].
     start_position: u64,
     bytes: Vec<u8>,
 }
 
-impl JournalTail {
+impl JournalTailBuffer {
     fn end(&self) -> u64 {
         self.start_position + self.bytes.len() as u64
     }
@@ -70,12 +70,12 @@ impl LightQueueJournal {
             dir,
             disk,
             file_size,
-            progress: Mutex::new(JournalProgress {
+            progress: Mutex::new(JournalWatermarks {
                 written_position: end,
                 synced_position: 0,
             }),
             files: RwLock::new(files),
-            tail: Mutex::new(JournalTail {
+            tail: Mutex::new(JournalTailBuffer {
                 start_position: end,
                 bytes: Vec::new(),
             }),
@@ -266,8 +266,8 @@ impl LightQueueJournal {
             fs::remove_file(self.marker()).map_err(self.error("remove"))?;
         }
         self.files.write().clear();
-        *self.tail.lock() = JournalTail::default();
-        *progress = JournalProgress::default();
+        *self.tail.lock() = JournalTailBuffer::default();
+        *progress = JournalWatermarks::default();
         Ok(())
     }
 }

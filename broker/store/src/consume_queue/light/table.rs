@@ -1,15 +1,15 @@
 //! Saves and loads the heads of the light queues, and shortens the journal at both ends.
 //!
-//! The file `table` has an entry for each queue, and a [`JournalCoverage`]. It is written page by
-//! page while messages arrive, so some heads are newer than others. Applying the journal from where
-//! it ended before the first page makes all of them right.
+//! The file `table` has an entry for each queue, and a [`HeadTableJournalWatermarks`]. It is
+//! written page by page while messages arrive, so some heads are newer than others. Applying the
+//! journal from where it ended before the first page makes all of them right.
 
 use std::fs::{self, File};
 use std::io;
 
 use super::entry::{
-    CommitLogPoint, JournalChange, JournalCoverage, JournalEntry, LightQueueHead, MAX_ENTRY,
-    TRAILER,
+    CommitLogOrderKey, HeadTableJournalWatermarks, JournalEntry, JournalEntryPayload,
+    LightQueueHead, MAX_ENTRY, TRAILER,
 };
 use super::journal::scan;
 use super::{LightQueueHeads, LightQueueIndex, PAGE_QUEUES, seek};
@@ -27,7 +27,7 @@ const BYTES_PER_QUEUE: u64 = 64;
 
 #[derive(Default)]
 pub(super) struct HeadTableSaveState {
-    saved: JournalCoverage,
+    saved: HeadTableJournalWatermarks,
     /// Where the journal ended at the last attempt to save.
     last_attempt_position: u64,
     /// The minimum offsets lie behind the units below this position of the journal.
@@ -67,9 +67,9 @@ impl LightQueueIndex {
             self.clear()?;
             // An index without files would pass for that of a store without light queues.
             self.journal.append(&JournalEntry {
-                log_point: CommitLogPoint::default(),
+                log_point: CommitLogOrderKey::default(),
                 queue_name: "",
-                change: JournalChange::Progress,
+                change: JournalEntryPayload::Progress,
             });
             return match self.journal.write() {
                 // An empty file says the same.
@@ -87,7 +87,10 @@ impl LightQueueIndex {
     }
 
     /// Returns `None` if the table is damaged. A missing one is empty.
-    fn read_table(&self, heads: &mut LightQueueHeads) -> io::Result<Option<JournalCoverage>> {
+    fn read_table(
+        &self,
+        heads: &mut LightQueueHeads,
+    ) -> io::Result<Option<HeadTableJournalWatermarks>> {
         let file = match File::open(self.journal.dir.join(TABLE)) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Some(Default::default())),
             file => file?,
@@ -95,7 +98,7 @@ impl LightQueueIndex {
         let mut extent = None;
         let read = |position, buffer: &mut [u8]| read_full_at(&file, buffer, position);
         scan(read, 0, |position, entry| {
-            if let JournalChange::TableEnd(end) = entry.change {
+            if let JournalEntryPayload::TableEnd(end) = entry.change {
                 extent = Some(end);
             }
             heads.apply(position, entry);
@@ -127,7 +130,7 @@ impl LightQueueIndex {
         let (log_point, complete_until) = end();
         table.last_attempt_position = complete_until;
         let path = journal.dir.join(NEW_TABLE);
-        let write = || -> Result<JournalCoverage, StoreError> {
+        let write = || -> Result<HeadTableJournalWatermarks, StoreError> {
             journal.write()?;
             let file = File::create(&path).map_err(journal.error("create"))?;
             let (mut bytes, mut length) = (Vec::new(), 0);
@@ -144,7 +147,7 @@ impl LightQueueIndex {
                     flush(&mut bytes)?;
                 }
             }
-            let extent = JournalCoverage {
+            let extent = HeadTableJournalWatermarks {
                 complete_until,
                 partial_until: end().1,
                 expired_until: table.expired_until,
@@ -152,7 +155,7 @@ impl LightQueueIndex {
             let last = JournalEntry {
                 log_point,
                 queue_name: "",
-                change: JournalChange::TableEnd(extent),
+                change: JournalEntryPayload::TableEnd(extent),
             };
             last.encode(&mut bytes);
             flush(&mut bytes)?;
@@ -176,9 +179,9 @@ impl LightQueueIndex {
         (heads.rows).visit_page(parent, cursor, PAGE_QUEUES, |queue_name, row| {
             if row.head.max_offset > 0 {
                 let entry = JournalEntry {
-                    log_point: CommitLogPoint::default(),
+                    log_point: CommitLogOrderKey::default(),
                     queue_name,
-                    change: JournalChange::Head(row.head.clone(), None),
+                    change: JournalEntryPayload::Head(row.head.clone(), None),
                 };
                 entry.encode(out);
             }
@@ -193,7 +196,7 @@ impl LightQueueIndex {
         table.expired_until = self.scan_journal(table.expired_until, |_, entry| {
             let position = entry.log_point.position();
             is_behind = position >= log_min;
-            if let (JournalChange::Unit(unit), false) = (&entry.change, is_behind) {
+            if let (JournalEntryPayload::Unit(unit), false) = (&entry.change, is_behind) {
                 self.heads.lock().update(entry.queue_name, |head| {
                     if head.min_phy_offset <= position {
                         head.min_offset = head
@@ -226,7 +229,7 @@ impl LightQueueIndex {
     /// meanwhile.
     pub(crate) fn truncate_to(&self, position: u64, log_min: u64) -> Result<(), StoreError> {
         let mut table = self.table.lock();
-        let order = CommitLogPoint::before(position);
+        let order = CommitLogOrderKey::before(position);
         if self.heads.lock().dispatched_until > order {
             let mut end = self.journal.end();
             while let Some(start) = self.undo_last(end, order, log_min)? {
@@ -256,7 +259,7 @@ impl LightQueueIndex {
 
     fn remove_table(&self, table: &mut HeadTableSaveState) -> Result<(), StoreError> {
         fs::remove_file(self.journal.dir.join(TABLE)).map_err(self.journal.error("remove"))?;
-        (table.saved, table.last_attempt_position) = (JournalCoverage::default(), 0);
+        (table.saved, table.last_attempt_position) = (HeadTableJournalWatermarks::default(), 0);
         let synced = self.journal.sync_directory();
         synced.map_err(self.journal.sync_error())
     }
@@ -265,7 +268,7 @@ impl LightQueueIndex {
     fn undo_last(
         &self,
         end: u64,
-        kept: CommitLogPoint,
+        kept: CommitLogOrderKey,
         log_min: u64,
     ) -> Result<Option<u64>, StoreError> {
         if end <= self.journal.start() {
@@ -285,7 +288,7 @@ impl LightQueueIndex {
         }
         let queue = entry.queue_name;
         match entry.change {
-            JournalChange::Unit(unit) => {
+            JournalEntryPayload::Unit(unit) => {
                 let previous = (!unit.is_first)
                     .then(|| {
                         seek(
@@ -306,7 +309,7 @@ impl LightQueueIndex {
                     }
                 });
             }
-            JournalChange::Head(_, former) => {
+            JournalEntryPayload::Head(_, former) => {
                 let mut former: LightQueueHead = former.unwrap_or_default();
                 // Retention has not seen this queue since it was replaced.
                 let links = former.all_links();
@@ -318,7 +321,7 @@ impl LightQueueIndex {
                 former.min_offset = min.map_err(self.journal.error("read"))?;
                 self.heads.lock().update(queue, |head| *head = former);
             }
-            JournalChange::Progress | JournalChange::TableEnd(_) => {}
+            JournalEntryPayload::Progress | JournalEntryPayload::TableEnd(_) => {}
         }
         Ok(Some(start))
     }
