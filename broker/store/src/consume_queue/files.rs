@@ -291,6 +291,16 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
+    /// For an empty log that begins again at an earlier `position`: removes the units of expired
+    /// records that will arrive again. They would count as duplicates, and stay below the minimum.
+    pub(crate) fn rewind_to(&self, position: u64) -> Result<(), StoreError> {
+        for queue in self.load_all()? {
+            self.correct_min(&queue, position)?;
+            self.truncate_queue(&queue, queue.min_offset())?;
+        }
+        Ok(())
+    }
+
     /// Removes the units from `offset` on, in memory and in files.
     pub(super) fn truncate_queue(
         &self,

@@ -150,6 +150,9 @@ impl MessageStore {
             )));
         }
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
+        if position < self.log.min_offset() {
+            self.queues.rewind_to(position)?;
+        }
         self.flush_mark.begin(position)?;
         self.previous_process_end.store(0, Ordering::Release);
         self.log.clear(position)?;
