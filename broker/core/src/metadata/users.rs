@@ -8,7 +8,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use protocol::body::DataVersion;
@@ -25,6 +25,9 @@ use crate::config_file::ConfigFileWriter;
 use crate::metadata::changes::{MetadataChange, UnloggedMetadataChanges, UserChanges, json_size};
 use crate::node::settings::AuthSettings;
 use crate::quota::QuotaLimiter;
+
+/// More changes than a master can make in a millisecond.
+const VERSIONS_PER_MS: i64 = 1_000;
 
 /// The content of the file, and of the response to slaves.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -123,6 +126,7 @@ pub struct UserManager {
     configured_super_users: UsersByName,
     table: ArcSwap<CompiledAclUserTable>,
     write_lock: Mutex<()>,
+    master_since_ms: AtomicI64,
     /// Refused requests.
     pub refusals: AclDenialCounters,
 }
@@ -151,6 +155,7 @@ impl UserManager {
             settings,
             table: ArcSwap::default(),
             write_lock: Mutex::default(),
+            master_since_ms: AtomicI64::new(0),
             refusals: AclDenialCounters::default(),
         };
         manager.show(CompiledAclUserTable::of(stored.data_version, stored.users));
@@ -326,15 +331,22 @@ impl UserManager {
         is_newer
     }
 
+    /// Call this when the broker becomes master. Its changes then have higher versions than those
+    /// of a former master, even if that one goes on because it does not know that it was replaced.
+    pub(crate) fn begin_term(&self, now_ms: i64) {
+        self.master_since_ms.store(now_ms, Ordering::Release);
+    }
+
     /// Replaces or deletes one user. Each change has a version of its own, so that two tables with
     /// the same version are equal, wherever their logs end.
     fn put(&self, name: &str, user: Option<User>) -> Result<(), PutError> {
         let mut table = CompiledAclUserTable::clone(&self.table.load());
         let version = &mut table.data_version;
         version.next_version(self.clock.now_ms());
-        // A former master may have counted changes that the next one never had. With the time as a
-        // lower limit, the later change still has the higher counter.
-        version.counter = version.counter.max(version.timestamp);
+        let since_ms = self.master_since_ms.load(Ordering::Acquire);
+        version.counter = version
+            .counter
+            .max(since_ms.saturating_mul(VERSIONS_PER_MS));
         self.unlogged.push(MetadataChange::Users(UserChanges {
             version: *version,
             users: Vec::from_iter(user.clone()),
@@ -392,6 +404,22 @@ mod tests {
         };
         let made = users.change(name, |_| Ok(Some(User::create(&info)?)));
         made.unwrap();
+    }
+
+    #[test]
+    fn late_changes_of_a_replaced_master_are_older_than_those_of_its_successor() {
+        let directory = tempfile::tempdir().unwrap();
+        let config_writer = Arc::new(ConfigFileWriter::without_thread());
+        let [replaced, successor] = [1_000, 3_000].map(|since_ms| {
+            let users = open(directory.path(), &config_writer);
+            users.begin_term(since_ms);
+            users
+        });
+        create(&successor, "confirmed");
+        create(&replaced, "late");
+        create(&replaced, "later");
+        assert!(!successor.replace_if_newer(replaced.snapshot()));
+        assert!(replaced.replace_if_newer(successor.snapshot()));
     }
 
     #[test]

@@ -305,6 +305,7 @@ impl StateLog {
             let has_users = metadata.merge_users(&mut std::mem::take(&mut inner.users));
             inner.needs_snapshot |= !has_users && inner.snapshot_range.is_some();
             inner.metadata_end_offset = Some(0);
+            metadata.users.begin_term(self.clock.now_ms());
             metadata.unlogged.set_role(true);
         }
         if let Some(locks) = self.locks.get() {
