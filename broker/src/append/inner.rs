@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use broker_core::BrokerState;
-use broker_core::metadata::topic::{SCHEDULE_TOPIC, Topic, perm};
+use broker_core::metadata::topic::{LEASE_TOPIC, SCHEDULE_TOPIC, Topic, perm};
 use protocol::message::{MessageRecordView, set_property};
 use smallvec::SmallVec;
 use store::{
@@ -221,7 +221,10 @@ pub(crate) fn system_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic
 /// Returns a topic with one queue that the broker creates when it needs it. Creating it blocks.
 pub(crate) fn own_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, PutError> {
     let topics = &broker.metadata.topics;
-    if let Some(topic) = topics.get(name) {
+    // Callers with the lease topic may be unable to block. A pop has waited for its record.
+    if let Some(topic) = topics.get(name)
+        && (name == LEASE_TOPIC || !broker.state_log.has_unlogged_metadata())
+    {
         return Ok(topic);
     }
     let made = topics.create_for_group(name, 1, perm::READ | perm::WRITE, false);

@@ -457,7 +457,7 @@ fn append(
             code: stored.code,
             quota_delay: stored.quota_delay,
             bytes: sent.body.len() + properties.len(),
-            unregistered_topic: (!stored.topic.is_registered()).then(|| Arc::clone(&stored.topic)),
+            unregistered_topic: (!stored.was_topic_registered).then(|| Arc::clone(&stored.topic)),
         };
         Ok((result, pending))
     })

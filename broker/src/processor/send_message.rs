@@ -140,7 +140,7 @@ fn queue_ack(
             ack_epoch,
         },
     };
-    if stored.topic.is_registered() {
+    if stored.was_topic_registered {
         local.pending_acks.push(pending);
     } else {
         local.has_deferred_responses = true;

@@ -89,6 +89,8 @@ impl AccessControlledRequest for ProducerSendRequest<'_> {
 /// The result for a message that was appended but is not written yet.
 pub(crate) struct AppendedMessage<'a> {
     pub(crate) topic: ResolvedTopic<'a>,
+    /// As of before the append. Otherwise the topic's record may be behind the message.
+    pub(crate) was_topic_registered: bool,
     pub(crate) queue_id: i32,
     pub(crate) appended: AppendResult,
     /// How durable the message must be before the response is sent.
@@ -179,12 +181,15 @@ impl<'a> MessageAppender<'a> {
     ) -> Result<AppendedMessage<'a>, SendRefusedOrThrottled> {
         let (topic, queue_id) = self.check(scratch, sent)?;
         let delay = quotas::admit_send(self.broker, sent, &topic)?;
+        let was_topic_registered = topic.is_registered();
         let mut stored = if sent.batch {
             self.put_batch(scratch, sent, topic, queue_id)?
         } else {
             self.put_one(scratch, sent, topic, queue_id)?
         };
         stored.quota_delay = delay;
+        // A retry may have gone to the dead-letter topic instead.
+        stored.was_topic_registered = was_topic_registered && stored.topic.is_registered();
         Ok(stored)
     }
 
@@ -637,6 +642,7 @@ impl<'a> MessageAppender<'a> {
         let (level, code) = broker.send_ack_level(self.config, no_wait, handle.is_some(), end);
         AppendedMessage {
             topic,
+            was_topic_registered: false,
             queue_id,
             appended,
             level,

@@ -292,6 +292,8 @@ impl TransactionCheckService {
         if !is_of_deleted_topic(&self.state, half) {
             return Ok(false);
         }
+        // The log may have refused the deletion so far.
+        self.state.state_log.flush_metadata()?;
         let table = &self.state.half_messages;
         if let FinishHalfMessageOutcome::Now(undo) = table.finish(half.offset, end) {
             discard(&self.state, half).inspect_err(|_| table.undo_finish(undo))?;

@@ -42,8 +42,14 @@ impl StateLog {
         end_consumption: impl FnOnce(),
     ) -> Result<(), PutError> {
         let metadata = self.metadata.get().ok_or(PutError::NotLeader)?;
-        self.prepare_deletion(&mut self.inner.lock())?;
+        // Only loaded queues can be blocked. One that cannot be loaded takes no message either.
+        let _ = self.store.load_queues([topic]);
+        let mut inner = self.inner.lock();
+        self.prepare_deletion(&mut inner)?;
+        let config = metadata.topics.table().get(topic).map(|t| t.config.clone());
         metadata.topics.delete(topic)?;
+        inner.unlogged_deletions.extend(config);
+        drop(inner);
         end_consumption();
         let mut inner = self.inner.lock();
         // No message of the old topic may follow the record.
@@ -53,6 +59,7 @@ impl StateLog {
             position: None,
         };
         let position = self.write_or_defer(&mut inner, row);
+        inner.unlogged_deletions.retain(|t| t.topic_name != topic);
         if position.is_none() && !self.is_writer() {
             // The role or the lease has ended meanwhile, so no snapshot will have it.
             self.unblock(topic);

@@ -29,6 +29,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use protocol::body::TopicConfig;
 use runtime::sync::{Mutex, RwLock};
 use store::{Clock, MessageStore};
 
@@ -117,6 +118,8 @@ struct StateLogInner {
     /// End of the last appended record with topics, groups or users; `None` if changes were taken
     /// back instead.
     metadata_end_offset: Option<u64>,
+    /// Topics that have left the table. Snapshots have them until the log has their deletion.
+    unlogged_deletions: Vec<TopicConfig>,
     pending_deletions: Vec<PendingTopicDeletion>,
 }
 

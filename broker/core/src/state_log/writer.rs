@@ -71,7 +71,8 @@ impl StateLog {
     /// As [`Self::flush`].
     pub fn flush_metadata(&self) -> Result<u64, PutError> {
         let mut inner = self.inner.lock();
-        if self.has_unlogged_metadata() {
+        let mut deletions = inner.pending_deletions.iter();
+        if self.has_unlogged_metadata() || deletions.any(|d| d.end_phy_offset.is_none()) {
             self.write_changes(&mut inner)?;
         }
         inner.metadata_end_offset.ok_or(PutError::NotLeader)
@@ -365,6 +366,8 @@ impl StateLog {
                 }),
         );
         if let Some(metadata) = self.metadata.get() {
+            let deleted = inner.unlogged_deletions.iter();
+            rows.extend(deleted.map(|topic| StateLogRow::Topics(vec![topic.clone()])));
             rows.extend(metadata.snapshot_rows(self.row_limit()));
         }
         rows.extend(
