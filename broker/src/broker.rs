@@ -819,7 +819,10 @@ fn load_state_log(
     };
     let settings = &state.node.settings;
     let is_foreign = |name| config_file::is_foreign(&settings.store_root.join("config").join(name));
-    if is_foreign("topics.json") || is_foreign("subscriptionGroup.json") {
+    // Apache's broker cannot have run on a Raft log, and one member's file must not overrule it.
+    if settings.dledger.is_none()
+        && (is_foreign("topics.json") || is_foreign("subscriptionGroup.json"))
+    {
         // These tables are newer than the log. The other files may be older than it.
         catch_up()?;
         log.detach(log.end_offset(), || {});

@@ -197,7 +197,10 @@ async fn a_deletion_counts_although_the_offsets_come_from_another_program() {
     fs::write(file, r#"{"offsetTable":{}}"#).unwrap();
 
     let second = TestBroker::builder().directory(directory).start().await;
-    second.admin.create_topic("T", 1).await;
+    assert!(
+        queues(&second.broker, "T").is_some(),
+        "the log has the topic"
+    );
     assert_eq!(end(&second.broker), 0);
     let found = second.admin.call(code::QUERY_MESSAGE, &by_key).await;
     assert_eq!(found.code, response_code::QUERY_NOT_FOUND);
@@ -206,7 +209,7 @@ async fn a_deletion_counts_although_the_offsets_come_from_another_program() {
 
 #[apply(simulated_test!)]
 async fn a_record_of_another_format_ends_the_start_before_offsets_are_saved() {
-    assert_start_is_refused(b"\x03", "start the newer version").await;
+    assert_start_is_refused(b"\x04", "start the newer version").await;
     assert_start_is_refused(b"\x01", "start with an empty store").await;
 }
 
@@ -405,7 +408,12 @@ async fn the_log_replaces_an_older_file_of_topics_but_not_one_that_was_edited() 
     consume(&first.admin, 5).await;
     let root = first.broker.state.node.settings.store_root.clone();
     let file = root.join("config/topics.json");
-    let older = fs::read_to_string(&file).unwrap();
+    let older = eventually("the file has the topic", async || {
+        fs::read_to_string(&file)
+            .ok()
+            .filter(|text| text.contains("\"T\""))
+    })
+    .await;
     first.admin.create_topic("T", 3).await;
     let mut directory = first.stop().await;
     let edited = older.replace("\"readQueueNums\": 1,", "\"readQueueNums\": 2,");

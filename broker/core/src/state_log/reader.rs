@@ -52,6 +52,7 @@ impl StateLog {
         self.drop_stale_commits(checked.load(Ordering::Acquire)..end);
         checked.store(end, Ordering::Release);
         self.read_phy_offset.store(visible, Ordering::Release);
+        let has_foreign_offsets = self.offsets.state_log_offset().is_none();
         // Records below this offset are older than the state that came from elsewhere.
         let floor = self.offsets.state_log_offset().map_or(end, |o| o.min(end));
         self.offsets.set_state_log_offset(floor);
@@ -67,7 +68,7 @@ impl StateLog {
         let is_outdated = inner.snapshot_range.is_none() && !inner.is_kept_detached && from < end;
         let search_from = if is_outdated { 0 } else { from };
         let applied = match self.newest_snapshot(search_from..end) {
-            Ok(Some(last)) => self.load_snapshot(inner, last, floor..end),
+            Ok(Some(last)) => self.load_snapshot(inner, last, floor..end, has_foreign_offsets),
             Ok(None) if reloads => Ok(false),
             Ok(None) if inner.snapshot_range.is_none() => return Ok(()),
             Ok(None) => self.apply_changes(inner, from..end).map(|()| true),
@@ -206,6 +207,7 @@ impl StateLog {
         inner: &mut StateLogInner,
         last: StateLogCqUnit,
         usable: Range<i64>,
+        has_foreign_offsets: bool,
     ) -> Result<bool, StateRecordError> {
         let mut end_row = None;
         self.read(&[last], |row, _| end_row = Some(row))?;
@@ -246,6 +248,10 @@ impl StateLog {
         inner.users.encrypted_rows = update.encrypted_users;
         self.lite.apply_logged(&update.lite, true);
         if !is_newer {
+            // Our own files of topics and groups may be behind the log.
+            if let Some(metadata) = self.metadata.get().filter(|_| has_foreign_offsets) {
+                metadata.replace(update.metadata);
+            }
             self.offsets.restore_omitted(update.offsets);
             return Ok(false);
         }
