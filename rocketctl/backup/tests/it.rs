@@ -508,8 +508,9 @@ async fn a_restored_dledger_group_continues_its_backups() {
     /// Says that all entries are committed, as a member does.
     fn send(rig: &BackupFixture, messages: i64) {
         rig.send(messages);
-        let tables = format!(r#"{{"end":{}}}"#, rig.store.written_offset());
-        fs::write(rig.dir.path().join("store/dledger-n0/tables"), tables).unwrap();
+        rig.store.advance_confirm(rig.store.written_offset());
+        rig.store.drive_blocking();
+        rig.store.step(store::StoreBackgroundStep::SyncQueues);
         let _ = fs::remove_file(rig.dir.path().join("store/abort"));
     }
     async fn restored(old: &BackupFixture, point: RestorePoint) -> BackupFixture {

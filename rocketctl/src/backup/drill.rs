@@ -352,7 +352,9 @@ impl RestoredBroker {
         ];
         if let Some(id) = member {
             let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+            let account = json!({"accessKey": NAME, "secretKey": user[security::PASSWORD]});
             keys.extend([
+                (security::BROKERS_USER, account.to_string()),
                 ("enableDLegerCommitLog", "true".to_owned()),
                 ("dLegerGroup", NAME.to_owned()),
                 ("dLegerSelfId", id.to_owned()),

@@ -375,14 +375,15 @@ mod tests {
         assert!(!backup::has_store(&slave.to).unwrap());
 
         let from = at("saved/group-broker-0-2");
-        saved(&at("member"), "dledger-n2/tables", &from).await;
+        saved(&at("member"), "dledger-n2/state", &from).await;
         let wrong = restore(&pod("group", "other-broker-0-0", false)).await;
         assert!(wrong.unwrap_err().to_string().contains("dledger group"));
         for ordinal in 0..2 {
             let member = pod("group", &format!("member-broker-0-{ordinal}"), true);
             restore(&member).await.unwrap();
-            let tables = member.to.join(format!("dledger-n{ordinal}/tables"));
-            assert!(tables.exists(), "{}", tables.display());
+            let log = member.to.join(format!("dledger-n{ordinal}"));
+            assert!(log.is_dir(), "{}", log.display());
+            assert!(member.to.join("config/topics.json").exists());
         }
     }
 
