@@ -113,7 +113,7 @@ pub enum BrokerStartError {
     /// The files with accounts cannot be used.
     #[error(transparent)]
     Acl(#[from] plain::PlainAclError),
-    /// [`export_metadata`] cannot write a file.
+    /// `--export-metadata` cannot write a file.
     #[error("some files in config could not be written")]
     Export,
     /// A thread cannot be started.
