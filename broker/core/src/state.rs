@@ -469,8 +469,10 @@ impl BrokerState {
         self.state_log.discard_unlogged();
         let result = result?;
         self.state_log.flush().map_err(DurabilityError::from)?;
-        self.wait_durable(self.store.appended_offset(), before.ack_epoch)?;
+        let end = self.store.appended_offset();
+        // This comes first: a deleted topic stays blocked until the sync, also if no slave answers.
         self.wait_metadata_durable(before)?;
+        self.wait_durable(end, before.ack_epoch)?;
         Ok(result)
     }
 
