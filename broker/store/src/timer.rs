@@ -4,8 +4,8 @@
 //! The messages themselves are records of [`TIMER_TOPIC`]. The index has a file for each period of
 //! about 17 minutes, with 32 bytes for each message. Only the file of the current period is in
 //! memory, so the number of waiting messages is limited by the disk alone, and a start does not
-//! read the log. Records are only appended to a file, and duplicates are ignored: after a crash the
-//! records behind the last [`TimerProgress`] are simply added again. There is no clock here.
+//! read the log. Records are only appended to a file, and duplicates are ignored: after a crash or
+//! a promotion the records behind the last [`TimerProgress`] are added again. There is no clock here.
 //!
 //! Apache's broker has the same information in `timerwheel`, `timerlog/` and `config/timercheck`:
 //! see [`upstream`].
@@ -16,7 +16,7 @@ mod progress;
 mod tests;
 mod upstream;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::ops::Range;
@@ -204,6 +204,10 @@ struct TimerBucket {
     /// Whether the file must be synced.
     is_dirty: bool,
     pending_by_topic_hash: HashMap<i32, i64>,
+    /// The unit of the file with the highest position.
+    newest: Option<TimerIndexEntry>,
+    /// While records are added again: a position, and the units of the file from there on.
+    unrepeated_entries: Option<(u64, HashSet<TimerIndexEntry>)>,
 }
 
 impl TimerBucket {
@@ -227,7 +231,7 @@ pub struct TimerIndex {
     loaded_until_ms: i64,
     /// Messages that are due before this time were delivered before the index was opened.
     delivered_until_ms: i64,
-    /// The unit with the highest position.
+    /// The unit with the highest position, also if its file is deleted.
     newest: Option<TimerIndexEntry>,
 }
 
@@ -268,6 +272,7 @@ impl TimerIndex {
             };
             index.read(begin, span.entry_count, |unit| {
                 keep_newest(&mut newest, &unit);
+                keep_newest(&mut span.newest, &unit);
                 if unit.due_ms >= from_ms {
                     span.count(unit.topic_hash, unit.kind.pending_delta());
                 }
@@ -338,11 +343,12 @@ impl TimerIndex {
         Ok(())
     }
 
-    /// Adds units. They survive `kill -9` at once, and a power cut after [`Self::sync`].
+    /// Adds the units that the index does not have yet. They survive `kill -9` at once, and a power
+    /// cut after [`Self::sync`].
     ///
     /// # Errors
     ///
-    /// If an index file cannot be opened or written.
+    /// If an index file cannot be read or written.
     pub fn add(&mut self, units: &[TimerIndexEntry]) -> io::Result<()> {
         let mut by_span: BTreeMap<i64, Vec<&TimerIndexEntry>> = BTreeMap::new();
         for unit in units {
@@ -351,7 +357,8 @@ impl TimerIndex {
                 .or_default()
                 .push(unit);
         }
-        for (begin, units) in by_span {
+        for (begin, mut units) in by_span {
+            self.remove_duplicates(begin, &mut units)?;
             let bytes: Vec<u8> = units.iter().flat_map(|unit| unit.encode()).collect();
             let at = self.buckets.get(&begin).map_or(0, |span| span.entry_count);
             OpenOptions::new()
@@ -365,12 +372,47 @@ impl TimerIndex {
             span.is_dirty = true;
             for unit in units {
                 keep_newest(&mut self.newest, unit);
+                keep_newest(&mut span.newest, unit);
                 span.count(unit.topic_hash, unit.kind.pending_delta());
                 if begin < self.loaded_until_ms {
                     let slot = self.loaded_entries.entry(unit.due_ms).or_default();
                     slot.push(CompactTimerIndexEntry::new(unit));
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Removes the units that the file of this period has, which would be counted twice. Positions
+    /// alone do not tell: a power cut may have damaged a unit before the newest one.
+    fn remove_duplicates(
+        &mut self,
+        begin: i64,
+        units: &mut Vec<&TimerIndexEntry>,
+    ) -> io::Result<()> {
+        let is_record = |unit: &TimerIndexEntry| unit.kind != TimerRecordKind::Replaced;
+        let positions = || units.iter().filter(|u| is_record(u)).map(|u| u.phy_offset);
+        let (Some(first), Some(last), Some(span)) = (
+            positions().min(),
+            positions().max(),
+            self.buckets.get_mut(&begin),
+        ) else {
+            return Ok(());
+        };
+        let (cached, entry_count) = (span.unrepeated_entries.take(), span.entry_count);
+        let Some(newest) = span.newest.filter(|newest| first <= newest.phy_offset) else {
+            return Ok(());
+        };
+        let mut known = HashSet::new();
+        match cached {
+            Some((from, cached)) if from <= first => known = cached,
+            _ => self.read(begin, entry_count, |unit| {
+                known.extend((unit.phy_offset >= first || !is_record(&unit)).then_some(unit));
+            })?,
+        }
+        units.retain(|unit| !known.remove(*unit));
+        if let Some(span) = self.buckets.get_mut(&begin) {
+            span.unrepeated_entries = (last < newest.phy_offset).then_some((last + 1, known));
         }
         Ok(())
     }

@@ -53,7 +53,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     /// The index against a set: whatever is added, copied, delivered and killed, each message comes
-    /// once and in order.
+    /// once and in order, and is counted once until then.
     #[test]
     fn each_message_comes_once_when_it_is_due(steps in steps()) {
         let dir = tempfile::tempdir().unwrap();
@@ -99,9 +99,12 @@ proptest! {
                     index = TimerIndex::open(dir.path().join("timers"), now).unwrap();
                     let again: Vec<_> = added.iter().rev().take(again).rev()
                         .filter(|unit| unit.due_ms >= now).copied().collect();
-                    index.add(&again).unwrap();
+                    for batch in again.chunk_by(|unit, _| unit.kind == TimerRecordKind::Replaced) {
+                        index.add(batch).unwrap();
+                    }
                 }
             }
+            prop_assert_eq!(index.waiting().values().sum::<i64>(), model.len() as i64);
             let first = model.first().map(|(due, _)| *due);
             prop_assert!(first.is_none_or(|due| index.next().is_some_and(|next| next <= due)));
             let found: Vec<_> = index.only_in(now, 0..u64::MAX).unwrap();
@@ -232,4 +235,19 @@ fn units_that_a_power_cut_took_are_left_out() {
     index.add(&[message(5, 2), message(5, 3)]).unwrap();
     let (_, units) = index.take_due(5).unwrap().unwrap();
     assert_eq!(units, [message(5, 1), message(5, 2), message(5, 3)]);
+}
+
+#[test]
+fn a_unit_that_a_power_cut_has_damaged_is_added_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let units = [300, 600, 900].map(|phy_offset| message(MINUTE, phy_offset));
+    let mut index = TimerIndex::open(dir.path().to_owned(), 0).unwrap();
+    index.add(&units).unwrap();
+    let file = OpenOptions::new().write(true).open(index.path(0)).unwrap();
+    file.write_all_at(&[0; UNIT], UNIT as u64).unwrap();
+
+    let mut index = TimerIndex::open(dir.path().to_owned(), 0).unwrap();
+    index.add(&units).unwrap();
+    assert_eq!(index.waiting()[&7], 3);
+    assert_eq!(index.take_due(MINUTE).unwrap().unwrap().1, units);
 }
