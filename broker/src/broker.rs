@@ -694,6 +694,7 @@ pub(crate) fn build(
     let users = UserManager::load(
         file("users.json"),
         settings.authentication.clone(),
+        user_cipher(&settings).is_some(),
         Arc::clone(&config_writer),
         Arc::clone(&clock),
         Arc::clone(&unlogged),
@@ -783,6 +784,10 @@ pub(crate) fn build(
     Ok((Arc::new(state), pending))
 }
 
+fn user_cipher(settings: &BrokerSettings) -> Option<UserRecordCipher> {
+    UserRecordCipher::new(settings.credentials.as_deref()?)
+}
+
 /// A broker whose store has no threads is simulated, and has none for its files either.
 fn start_config_writer(store: &MessageStore) -> Result<ConfigFileWriter, BrokerStartError> {
     if store.config().background_threads {
@@ -833,10 +838,7 @@ fn load_state_log(
         groups: Arc::clone(&tables.groups),
         users: Arc::clone(&tables.users),
         unlogged,
-        user_cipher: settings
-            .credentials
-            .as_deref()
-            .and_then(UserRecordCipher::new),
+        user_cipher: user_cipher(settings),
         other_user_cipher: other_credentials.and_then(UserRecordCipher::new),
     });
     catch_up()?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use ::config::key::Redacted;
 use admin::AdminClient;
+use backup::{BackupRepository, BackupSourceStore};
 use broker::{Broker, BrokerConfig};
 use harness::{eventually, pull_request, send_request, small_config, start_broker};
 use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
@@ -275,6 +276,70 @@ async fn users_in_the_log_stay_readable_while_the_password_of_the_brokers_change
             "{own} {other:?}"
         );
         broker.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_has_passwords_only_for_brokers_with_the_same_secret() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    let start = |name: &str, secret: &str| {
+        let account = format!(r#"{{"accessKey":"brokers","secretKey":"{secret}"}}"#);
+        start_broker(BrokerConfig {
+            inner_client_authentication_credentials: Redacted(account),
+            ..secured(small_config(&path(name)))
+        })
+    };
+    let broker = start("original", "inner").await;
+    let (root, at) = admin(&broker, "root", "first");
+    let billing = |password| user("billing", password);
+    root.create_user(&at, &billing("plain-text")).await.unwrap();
+    let may_publish = acl("billing", &[("Topic:orders", "Pub", "Allow")]);
+    root.grant(&at, &may_publish).await.unwrap();
+    root.update_user(&at, &user("root", "second"))
+        .await
+        .unwrap();
+    broker.shutdown().await;
+    std::fs::create_dir(path("backups")).unwrap();
+    let repository = BackupRepository::create(path("backups").to_str().unwrap()).unwrap();
+    let mut source = BackupSourceStore::new(path("original"), None);
+    source.back_up(&repository, 1).await.unwrap();
+    assert!(any_file_has(&path("original"), b"plain-text"));
+    assert!(!any_file_has(&path("backups"), b"plain-text"));
+
+    let restore = async |secret: &str| {
+        let store = path(secret);
+        backup::restore(&repository, &store, None, None)
+            .await
+            .unwrap();
+        start(secret, secret).await
+    };
+    let is_refused = async |broker: &Broker, password: &str| {
+        let send = send_request("orders", 0, 1, "", b"body");
+        let reason = refusal(&client(broker, "billing", password), send).await;
+        !reason.is_empty()
+    };
+    let broker = restore("inner").await;
+    assert!(!is_refused(&broker, "plain-text").await);
+    let (root, at) = admin(&broker, "root", "second");
+    root.users(&at, "").await.unwrap();
+    broker.shutdown().await;
+
+    let broker = restore("another").await;
+    assert!(is_refused(&broker, "plain-text").await);
+    assert!(is_refused(&broker, "").await);
+    let (root, at) = admin(&broker, "root", "first");
+    root.update_user(&at, &billing("new")).await.unwrap();
+    assert!(!is_refused(&broker, "new").await);
+    broker.shutdown().await;
+}
+
+fn any_file_has(path: &Path, text: &[u8]) -> bool {
+    if path.is_dir() {
+        let mut entries = std::fs::read_dir(path).unwrap();
+        entries.any(|entry| any_file_has(&entry.unwrap().path(), text))
+    } else {
+        (std::fs::read(path).unwrap().windows(text.len())).any(|window| window == text)
     }
 }
 

@@ -8,10 +8,12 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use store::{CopyableCommitLogRange, ReadOnlyCommitLog};
 
 use crate::manifest::{
-    BackupCommitLogPart, BackupManifest, BackupObjectDescriptor, NamedBackup, STATE_DIRS, VERSION,
-    checksum, object_name,
+    BackupCommitLogPart, BackupManifest, BackupObjectDescriptor, NamedBackup, STATE_DIRS,
+    USERS_FILE, VERSION, checksum, object_name,
 };
-use crate::plan::{MAX_PART, RECORD_HEADER_BYTES, new_parts, normalized, tail};
+use crate::plan::{
+    MAX_PART, RECORD_HEADER_BYTES, new_parts, normalized, tail, without_logged_passwords,
+};
 use crate::prune::prune_from;
 use crate::{BackupError, BackupPruneSummary, BackupRepository, ObjectDamage};
 
@@ -425,6 +427,9 @@ fn state(
 ) -> Result<(BTreeMap<String, Vec<u8>>, CopyableCommitLogRange), BackupError> {
     let mut files = BTreeMap::new();
     add_files(root, &mut files)?;
+    if let Some(users) = files.remove(USERS_FILE).and_then(without_logged_passwords) {
+        files.insert(USERS_FILE.to_owned(), users);
+    }
     // A member says once a second how far its log can be saved. The log must contain what the
     // files count as done.
     if log.is_dledger() && root.join(IN_USE_FILE).exists() {

@@ -7,6 +7,7 @@ use sha2::{Digest as _, Sha256};
 /// Directories of the store that are saved besides the log. Queues and index are rebuilt from the
 /// log.
 pub(crate) const STATE_DIRS: [&str; 2] = ["config", "timers"];
+pub(crate) const USERS_FILE: &str = "config/users.json";
 
 /// The format of manifests. A reader refuses all others.
 pub(crate) const VERSION: u32 = 4;

@@ -99,8 +99,8 @@ pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
 pub struct RestoreCandidate {
     /// The end of its log.
     pub end_phy_offset: u64,
-    /// The version of its file of users. A slave copies this file some seconds after the log, in
-    /// which a cluster with new Secrets cannot decrypt them.
+    /// The version of its file of users. A slave copies this file some seconds after the log, and a
+    /// cluster with new Secrets has only the permissions in this file.
     pub users_version: i64,
     /// The time of its offsets.
     pub time_ms: i64,
@@ -156,6 +156,20 @@ pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
     }
     let has_more = rows.len() > before;
     has_more.then(|| serde_json::to_vec_pretty(&older).ok())?
+}
+
+/// The file of users without their passwords, if its broker has them in the log, where they are
+/// encrypted. `None` if the file is damaged, so that nobody can tell what it contains.
+pub(crate) fn without_logged_passwords(file: Vec<u8>) -> Option<Vec<u8>> {
+    let mut table: serde_json::Value = serde_json::from_slice(&file).ok()?;
+    if table["passwordLocation"] != "fileAndLog" {
+        return Some(file);
+    }
+    table["passwordLocation"] = "log".into();
+    for user in table.get_mut("users")?.as_array_mut()? {
+        *user.get_mut("password")? = "".into();
+    }
+    serde_json::to_vec_pretty(&table).ok()
 }
 
 /// The name of the object with this file of the store.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::create::CONCURRENT_TRANSFERS;
-use crate::manifest::{BackupCommitLogPart, BackupManifest, is_file_name, object_name};
+use crate::manifest::{BackupCommitLogPart, BackupManifest, USERS_FILE, is_file_name, object_name};
 use crate::plan::{self, add_rows};
 use crate::{BackupError, BackupRepository};
 
@@ -18,13 +18,12 @@ const METADATA_FILES: [(&str, &str); 2] = [
     ("config/topics.json", "topicConfigTable"),
     ("config/subscriptionGroup.json", "subscriptionGroupTable"),
 ];
-const USERS_FILE: &str = "config/users.json";
 
 /// This directory replaces [`STAGING_DIR`] when everything in it is complete, but not yet in its
 /// place.
 const COMPLETE: &str = "restored";
 
-/// Restored files are for their owner alone, because the users have passwords.
+/// Restored files are for their owner alone, because they may contain passwords.
 const FILE_MODE: u32 = 0o600;
 
 /// What to restore.

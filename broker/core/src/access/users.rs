@@ -73,7 +73,7 @@ pub enum UserStatus {
 pub struct User {
     /// The name, which is the access key of signatures.
     pub username: String,
-    /// The secret of signatures.
+    /// The secret of signatures. Empty if a restore could not decrypt it: no signature is valid then.
     pub password: String,
     /// Whether permissions apply.
     #[serde(default)]
@@ -581,7 +581,7 @@ impl CompiledAclUser {
         is_signed: impl FnOnce(&SigningKey) -> bool,
     ) -> Result<(), AccessDenied> {
         let name = || self.user.username.clone();
-        if !is_signed(&self.secret) {
+        if !is_signed(&self.secret) || self.user.password.is_empty() {
             return Err(AccessDenied::Signature(name()));
         }
         match self.user.user_status {

@@ -4,6 +4,10 @@
 //!
 //! The super users in the configuration of a broker always exist there, unless the table has a row
 //! with their name.
+//!
+//! A backup has the file without its passwords if they are in the log, where they are encrypted.
+//! After a restore with another secret, the users keep their permissions, and cannot sign in until
+//! they get a new password.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -29,7 +33,7 @@ use crate::quota::QuotaLimiter;
 /// More changes than a master can make in a millisecond.
 const VERSIONS_PER_MS: i64 = 1_000;
 
-/// The content of the file, and of the response to slaves.
+/// All users, as in the file and in the response to slaves.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct UserTable {
@@ -37,6 +41,28 @@ pub struct UserTable {
     pub data_version: DataVersion,
     /// The users, by name.
     pub users: Vec<User>,
+}
+
+/// The content of `users.json`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct UsersFile {
+    #[serde(default)]
+    password_location: PasswordLocation,
+    #[serde(flatten)]
+    table: UserTable,
+}
+
+/// Where the passwords of a [`UsersFile`] are stored.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum PasswordLocation {
+    /// The broker has no secret to encrypt them with.
+    #[default]
+    File,
+    FileAndLog,
+    /// The file comes from a backup.
+    Log,
 }
 
 type UsersByName =
@@ -123,6 +149,7 @@ pub struct UserManager {
     clock: Arc<dyn Clock>,
     unlogged: Arc<UnloggedMetadataChanges>,
     settings: AuthSettings,
+    password_location: PasswordLocation,
     configured_super_users: UsersByName,
     table: ArcSwap<CompiledAclUserTable>,
     write_lock: Mutex<()>,
@@ -132,16 +159,27 @@ pub struct UserManager {
 }
 
 impl UserManager {
-    /// Reads the file.
+    /// Reads the file. `is_logged` says whether the state log has the users, too.
     pub fn load(
         path: PathBuf,
         settings: AuthSettings,
+        is_logged: bool,
         config_writer: Arc<ConfigFileWriter>,
         clock: Arc<dyn Clock>,
         unlogged: Arc<UnloggedMetadataChanges>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let stored: Option<UserTable> = config_file::read(&path)?;
-        let stored = stored.unwrap_or_default();
+        let file: UsersFile = config_file::read(&path)?.unwrap_or_default();
+        let mut stored = file.table;
+        if file.password_location == PasswordLocation::Log {
+            // Any table of the log or of a master replaces this one.
+            stored.data_version = DataVersion::default();
+            for configured in &settings.super_users {
+                let mut users = stored.users.iter_mut();
+                if let Some(user) = users.find(|user| user.username == configured.username) {
+                    user.password.clone_from(&configured.password);
+                }
+            }
+        }
         let manager = Self {
             path,
             config_writer,
@@ -153,12 +191,23 @@ impl UserManager {
             )
             .accounts,
             settings,
+            password_location: if is_logged {
+                PasswordLocation::FileAndLog
+            } else {
+                PasswordLocation::File
+            },
             table: ArcSwap::default(),
             write_lock: Mutex::default(),
             master_since_ms: AtomicI64::new(0),
             refusals: AclDenialCounters::default(),
         };
+        let is_outdated = !stored.users.is_empty()
+            && ![PasswordLocation::Log, manager.password_location]
+                .contains(&file.password_location);
         manager.show(CompiledAclUserTable::of(stored.data_version, stored.users));
+        if is_outdated {
+            manager.save();
+        }
         Ok(manager)
     }
 
@@ -369,9 +418,13 @@ impl UserManager {
 
     fn save(&self) {
         let (table, path) = (self.table.load_full(), self.path.clone());
+        let password_location = self.password_location;
         self.config_writer.save_later(self.path.clone(), move || {
             config_file::ensure_private_file(&path);
-            json::to_string_pretty(&table.to_table())
+            json::to_string_pretty(&UsersFile {
+                password_location,
+                table: table.to_table(),
+            })
         });
     }
 }
@@ -393,7 +446,8 @@ mod tests {
         let unlogged = Arc::default();
         let clock = Arc::new(store::SystemClock);
         let path = directory.join("users.json");
-        UserManager::load(path, settings, Arc::clone(config_writer), clock, unlogged).unwrap()
+        let config_writer = Arc::clone(config_writer);
+        UserManager::load(path, settings, true, config_writer, clock, unlogged).unwrap()
     }
 
     fn create(users: &UserManager, name: &str) {

@@ -471,7 +471,8 @@ impl UserSecretReconciler<'_> {
                     let row = rows
                         .get(account)
                         .and_then(|row| row.as_user()?.info.password.as_deref());
-                    if let Some(password) = row {
+                    // A restore leaves those empty that it cannot decrypt.
+                    if let Some(password) = row.filter(|password| !password.is_empty()) {
                         return Ok(Some(password.to_owned()));
                     }
                 }
