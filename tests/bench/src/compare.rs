@@ -114,6 +114,8 @@ pub(super) enum BenchScenario {
     LiteConsumers,
     /// Sends to 100,000 lite topics, compared with our ordinary sends.
     LiteSends,
+    /// A change of one topic among 10,000, compared with one among ten.
+    TopicChange,
     /// How much slower sends get while a consumer reads a backlog from its beginning.
     Backlog,
     /// Latency of sends under ASYNC_FLUSH while every fdatasync takes 200 ms (strace).
@@ -140,7 +142,7 @@ pub(super) enum BenchScenario {
     All,
 }
 
-const ALL: [BenchScenario; 32] = [
+const ALL: [BenchScenario; 33] = [
     BenchScenario::Send,
     BenchScenario::Open,
     BenchScenario::Transactions,
@@ -154,6 +156,7 @@ const ALL: [BenchScenario; 32] = [
     BenchScenario::LiteTopics,
     BenchScenario::LiteConsumers,
     BenchScenario::LiteSends,
+    BenchScenario::TopicChange,
     BenchScenario::Memory,
     BenchScenario::Signed,
     BenchScenario::Tls,
@@ -471,6 +474,7 @@ impl BenchContext<'_> {
             BenchScenario::LiteTopics => lite::many(self),
             BenchScenario::LiteConsumers => lite::consumers(self),
             BenchScenario::LiteSends => lite::send(self),
+            BenchScenario::TopicChange => scenarios::topic_change(self),
             BenchScenario::Memory => scenarios::memory(self),
             BenchScenario::Signed => scenarios::signed(self),
             BenchScenario::Tls => scenarios::tls(self),

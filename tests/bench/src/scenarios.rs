@@ -12,7 +12,7 @@ use admin::AdminClient;
 use anyhow::{Context, Result, ensure};
 use bench::load::{self, BenchLoadReport, BenchWorkload, BenchWorkloadKind, NUMBER};
 use bench::process;
-use protocol::body::{SubscriptionGroupConfig, TopicConfig, UserInfo};
+use protocol::body::{CreateTopicListRequestBody, SubscriptionGroupConfig, TopicConfig, UserInfo};
 use remoting::{ClientConfig, Credentials, RemotingClient};
 use serde_json::{Value, json};
 
@@ -1120,6 +1120,56 @@ pub(super) fn make_topic(servers: &BenchCluster, topic: &str, queues: u32) -> Re
     with_admin(servers, async |admin, broker| {
         let made = admin.create_topic(broker, &config).await;
         made.context("creating a topic")
+    })
+}
+
+pub(super) fn topic_change(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
+    let mut lines = Vec::new();
+    for (name, mode) in [
+        ("one broker", BenchDeploymentMode::Alone),
+        ("dledger", BenchDeploymentMode::Dledger),
+    ] {
+        let (mut few, mut many) = (Vec::new(), Vec::new());
+        for _ in 0..bench.args.pairs {
+            few.push(topic_change_ms(bench, mode, 10)?);
+            many.push(topic_change_ms(bench, mode, 10_000)?);
+        }
+        let [few, many] = [few, many].map(|times| median(times.into_iter()));
+        lines.extend([
+            BenchResultRow::reported(format!("{name}: change of one topic among 10"), few, "ms"),
+            BenchResultRow::reported("among 10,000", many, "ms"),
+            BenchResultRow::at_most("ratio", many / few, "×", 2.0),
+        ]);
+    }
+    Ok(lines)
+}
+
+/// The mean time from a change of one topic to its response. The changes follow each other without
+/// a pause, so it includes the delay from writing `topics.json` in the background.
+fn topic_change_ms(
+    bench: &BenchContext<'_>,
+    mode: BenchDeploymentMode,
+    topic_count: i32,
+) -> Result<f64> {
+    let servers = bench.start(BrokerImplementation::Ours, mode, ASYNC)?;
+    let topic = |number: i32, queues| TopicConfig {
+        topic_name: format!("topic-{number}"),
+        read_queue_nums: queues,
+        write_queue_nums: queues,
+        ..TopicConfig::default()
+    };
+    with_admin(&servers, async |admin, broker| {
+        let topic_config_list = (0..topic_count).map(|number| topic(number, 4)).collect();
+        let topics = CreateTopicListRequestBody { topic_config_list };
+        admin.create_topics(broker, &topics).await?;
+        let (began, mut changes) = (Instant::now(), 0);
+        while began.elapsed().as_secs_f64() < bench.args.duration {
+            admin
+                .create_topic(broker, &topic(0, 1 + changes % 2))
+                .await?;
+            changes += 1;
+        }
+        Ok(began.elapsed().as_secs_f64() * 1e3 / f64::from(changes))
     })
 }
 
