@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use std::{env, iter};
 
 use harness::free_port;
+use protocol::body::TopicConfig;
 use regex::Regex;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
@@ -66,15 +67,27 @@ pub(crate) fn shared_store(cx: &TestContext, version: &str) {
     store.expire_commit_log();
     start_ours();
     store.check("ours-2", "--seen A,B,C --retain yes --fill D");
+    store.create_topic("BeforeStop");
     follow("stop");
 
     follow("start-java");
+    store.expect_topic("BeforeStop");
     store.check("java-3", "--cut A,B,C --seen D --fill E");
     follow("stop-java");
 
     start_ours();
     store.check("ours-3", "--cut A,B,C --seen D,E");
-    follow("stop");
+    let topics_file = store.path("config/topics.json");
+    let former_topics = fs::read(&topics_file).unwrap();
+    store.create_topic("BeforeKill");
+    store.kill_broker();
+    // As if the kill had come before the file was written.
+    fs::write(topics_file, former_topics).unwrap();
+    follow("export");
+
+    follow("start-java");
+    store.expect_topic("BeforeKill");
+    store.kill_broker();
 }
 
 struct SharedStore<'a> {
@@ -142,6 +155,25 @@ impl<'a> SharedStore<'a> {
         self.cx.pass(format!("{step}: {}", result.expect(&output)));
     }
 
+    fn create_topic(&self, name: &str) {
+        let topic = TopicConfig {
+            topic_name: name.to_owned(),
+            ..TopicConfig::default()
+        };
+        let address = self.broker.address.to_string();
+        block_on(self.cluster.admin.create_topic(&address, &topic)).unwrap();
+    }
+
+    fn expect_topic(&self, name: &str) {
+        let address = self.broker.address.to_string();
+        let topics = self.cx.sandbox.wait_for("the broker lists its topics", || {
+            block_on(self.cluster.admin.topic_configs(&address))
+        });
+        assert!(topics.topic_config_table.contains_key(name));
+        self.cx
+            .pass(format!("Apache's broker has the topic {name}"));
+    }
+
     /// A kill may lose the offsets of the last seconds, so this waits until those of `batch` are
     /// on disk.
     fn kill_broker_after(&self, batch: &str) {
@@ -152,6 +184,11 @@ impl<'a> SharedStore<'a> {
             fs::read_to_string(self.path("config/consumerOffset.json"))
                 .is_ok_and(|offsets| last_commit.is_match(&offsets))
         });
+        self.kill_broker();
+    }
+
+    fn kill_broker(&self) {
+        let sandbox = &self.cx.sandbox;
         let pid = fs::read_to_string(sandbox.path("broker.pid")).unwrap();
         let pid = Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
         kill_process(pid, Signal::KILL).unwrap();
