@@ -1084,3 +1084,31 @@ fn every_application_outlives_its_master() {
         assert_eq!(checked, Application::ALL.len());
     });
 }
+
+#[test]
+fn a_deletion_that_a_power_cut_takes_back_leaves_the_messages_on_all_members() {
+    run_seeds(selected_seeds(0..4), |seed| {
+        const NAME: &str = "name-deleted";
+        let modes = [Mode::FixedSync, Mode::FailoverRequired, Mode::DLedger];
+        let (mut history, master, _) = start(modes[seed as usize % modes.len()], seed);
+        let clients = Arc::clone(&history.workload.clients);
+        let (admin, address) = (clients.admin.clone(), history.cluster.address(master));
+        let delete = {
+            let address = address.clone();
+            async move { admin.delete_topic_in_broker(&address, NAME).await }
+        };
+        history.cluster.block_on(async move {
+            assert!(clients.create_topic(&address, NAME, "").await);
+            let send = send_request(NAME, 0, 2, "", b"first");
+            clients.admin.call(&address, send).await.unwrap();
+        });
+        // The message and its queue are synced.
+        history.idle(11_000);
+        let members = history.cluster.topology.members(0);
+        let for_each = |fault: fn(ServerId) -> Fault| members.iter().copied().map(fault);
+        for_each(|id| Fault::SlowDisk(id, 2_000)).for_each(|fault| history.apply(&fault));
+        history.cluster.clients.spawn(delete);
+        let faults = for_each(Fault::PowerCut).chain(for_each(Fault::Recover));
+        history.run_episode(&Episode(faults.collect()));
+    });
+}

@@ -50,6 +50,8 @@ use crate::service::ServiceSignal;
 
 /// Value of [`StateLog::lease_until_ms`] without a lease.
 const NO_LEASE: u64 = u64::MAX;
+/// Limit of the wait until a snapshot or a deletion is on disk.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Receives the progress of delayed messages that was read from the log.
 pub type DelayedDeliveryProgressListener = Box<dyn Fn(&DelayedDeliveryProgress) + Send + Sync>;

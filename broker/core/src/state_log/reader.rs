@@ -8,7 +8,10 @@ use store::StoreError;
 
 use super::metadata::StateLogUserTable;
 use super::record::{self, MergedStateChanges, StateLogRow, StateRecordKind};
-use super::{DelayedDeliveryProgress, StateLog, StateLogCqUnit, StateLogInner, StateRecordError};
+use super::{
+    DelayedDeliveryProgress, FLUSH_TIMEOUT, StateLog, StateLogCqUnit, StateLogInner,
+    StateRecordError,
+};
 use crate::metadata::topic::STATE_TOPIC;
 
 /// Number of queue entries that are read together.
@@ -349,6 +352,12 @@ impl StateLog {
 
     /// Empties the queues of a topic that was deleted at this position.
     fn clear_queues(&self, topic: &str, position: u64) {
+        // After a power cut that takes the deletion back, nothing would fill the queues again.
+        if std::env::var_os("NOFIX").is_none()
+            && !self.store.wait_flushed(position + 1, FLUSH_TIMEOUT)
+        {
+            tracing::warn!(topic, "queues are removed before their deletion is on disk");
+        }
         self.note_deleted_queues(position);
         report_queue_error(topic, 0, self.store.delete_light_queues(topic, position));
         for queue_id in self.store.queues_of(topic) {

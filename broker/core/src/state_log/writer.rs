@@ -10,7 +10,9 @@ use protocol::message::{property, push_property};
 use store::{AppendResult, AppendedRecord, DiskReservePriority, PutError, PutMessage, TagsCode};
 
 use super::record::{self, ITEMS_PER_ROW, StateLogRow, StateRecordEncoder, StateRecordKind};
-use super::{DelayedDeliveryProgress, StateLog, StateLogInner, StateLogMetadataManagers};
+use super::{
+    DelayedDeliveryProgress, FLUSH_TIMEOUT, StateLog, StateLogInner, StateLogMetadataManagers,
+};
 use crate::metadata::topic::STATE_TOPIC;
 
 /// Size of a record's body, unless one row is larger.
@@ -22,8 +24,6 @@ const MIN_RECORDS_PER_SEGMENT: u64 = 8;
 const MIN_CHANGE_BYTES: u64 = 4 << 20;
 /// A new segment gets a snapshot when the log has grown by this many times the last one's size.
 const LOG_BYTES_PER_SNAPSHOT_BYTE: u64 = 16;
-/// Limit of the wait until a snapshot is on disk.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a record is offered again to a busy log, and the pause before that.
 const BUSY_RETRIES: u32 = 50;
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
