@@ -2,7 +2,7 @@
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::{TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC};
-use protocol::message::MessageRecordView;
+use protocol::message::{MessageRecordView, property};
 use store::{MessageStore, StoreBackgroundStep};
 
 use super::history::History;
@@ -24,6 +24,7 @@ impl History {
     /// Checks the messages that have entered queues since the log ended at `begin`.
     pub(super) fn observe_arrivals(&mut self, begin: u64) {
         let now = self.environment.time.latest_ms();
+        self.observe_requeued_half_messages(begin);
         for queue @ (topic, queue_id) in all_queues() {
             if self.model.state.is_expired(topic) && !self.observe_continuation(begin, topic) {
                 continue;
@@ -50,6 +51,31 @@ impl History {
                 let record = position..position + bytes.len() as u64;
                 self.record(begin, Event::Arrived(queue, QueueEntry { number, record }));
             }
+        }
+    }
+
+    fn observe_requeued_half_messages(&mut self, begin: u64) {
+        let store = self.store();
+        let offsets = store.min_offset(TRANS_HALF_TOPIC, 0)..store.max_offset(TRANS_HALF_TOPIC, 0);
+        let mut copies = Vec::new();
+        for offset in offsets.rev() {
+            let units = store.query_consume_queue(TRANS_HALF_TOPIC, 0, offset, 1);
+            let position = units.unwrap()[0].0.unsigned_abs();
+            if position < begin {
+                break;
+            }
+            let bytes = store.record_at(position).unwrap().unwrap();
+            let half = MessageRecordView::parse(&bytes).unwrap();
+            if half
+                .property(property::TRAN_PREPARED_QUEUE_OFFSET)
+                .is_some()
+            {
+                let (number, record) = (number_of(&half), position..position + bytes.len() as u64);
+                copies.push(QueueEntry { number, record });
+            }
+        }
+        for copy in copies {
+            self.record(begin, Event::Requeued(copy));
         }
     }
 

@@ -96,6 +96,8 @@ pub(super) enum Event {
     Sent(Name, MessageNumber, i64),
     /// The log has a half message, which its producer will commit or roll back.
     Prepared(Name, MessageNumber, Decision),
+    /// The master has copied an open half message to the end of the half queue.
+    Requeued(QueueEntry),
     Decided(Name, MessageNumber, Decision),
     Recalled(Name, MessageNumber),
     Arrived(QueueKey, QueueEntry),
@@ -154,6 +156,8 @@ pub(super) struct Delivery {
     is_transaction: bool,
     /// The broker has given the transaction up. As upstream, a late commit still delivers it.
     is_abandoned: bool,
+    /// Copies of its half message whose op message may be lost, so that their source is open, too.
+    torn_copy_count: u32,
     pub(super) is_decided: bool,
 }
 
@@ -288,6 +292,11 @@ impl ReferenceState {
                 delivery.most += 1;
             }
             Event::Arrived(queue, ref entry) => self.apply_arrival(queue, entry, is_torn),
+            Event::Requeued(QueueEntry { number, .. }) => {
+                for topic in TOPICS {
+                    self.update(topic, number, |d| d.torn_copy_count += u32::from(is_torn));
+                }
+            }
             Event::Decided(topic, number, decision) => self.update(topic, number, |delivery| {
                 delivery.most = delivery.most.max((decision == Decision::Commit).into());
                 delivery.least |= u32::from(decision == Decision::Commit && !is_torn);
@@ -370,7 +379,12 @@ impl ReferenceState {
         if topic == TRANS_CHECK_MAX_TIME_TOPIC {
             for topic in TOPICS {
                 self.update(topic, entry.number, |delivery| {
-                    (delivery.least, delivery.is_abandoned) = (0, !is_torn);
+                    delivery.least = 0;
+                    match delivery.torn_copy_count {
+                        _ if is_torn => {}
+                        0 => delivery.is_abandoned = true,
+                        _ => delivery.torn_copy_count -= 1,
+                    }
                 });
             }
         }
@@ -520,7 +534,7 @@ impl Model {
             }
             lost.push((logged.event.clone(), logged.step.start < end));
             let is_kept = match &logged.event {
-                Event::Arrived(_, entry) => entry.record.end <= end,
+                Event::Arrived(_, entry) | Event::Requeued(entry) => entry.record.end <= end,
                 // Other brokers and `users.json` remember these without the log.
                 Event::Escaped(..) | Event::Configured(Setting::PasswordOfUser(_), _) => true,
                 _ => logged.step.start < end,

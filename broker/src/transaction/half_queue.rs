@@ -1,8 +1,9 @@
 //! Writes the decisions about half messages: commits and rollbacks, copies to the end of the half
 //! queue, and moves to TRANS_CHECK_MAX_TIME_TOPIC.
 //!
-//! Each is appended together with the op message that finishes the half message, so that the log
-//! never contains only one of them.
+//! Each is appended together with the op message that finishes the half message. Outside of dledger
+//! a power cut can end the log between the two. The half message is then still open: it is not
+//! lost, but its commit or its move may be repeated.
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicU64, Ordering};
