@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use crate::applications::Application;
 use crate::client::{HALF_MESSAGE_PROPERTIES, Target, consumer_group};
-use crate::cluster::{LinkFault, TICK_MS};
+use crate::cluster::{LinkFault, SYNC_LATENCY_MS, TICK_MS};
 use crate::faults::{Episode, Fault};
 use crate::generator::EpisodeGenerator;
 use crate::grpc_client;
@@ -1087,7 +1087,7 @@ fn every_application_outlives_its_master() {
 
 #[test]
 fn a_deletion_that_a_power_cut_takes_back_leaves_the_messages_on_all_members() {
-    run_seeds(selected_seeds(0..4), |seed| {
+    run_seeds(selected_seeds(0..16), |seed| {
         const NAME: &str = "name-deleted";
         let modes = [Mode::FixedSync, Mode::FailoverRequired, Mode::DLedger];
         let (mut history, master, _) = start(modes[seed as usize % modes.len()], seed);
@@ -1108,7 +1108,11 @@ fn a_deletion_that_a_power_cut_takes_back_leaves_the_messages_on_all_members() {
         let for_each = |fault: fn(ServerId) -> Fault| members.iter().copied().map(fault);
         for_each(|id| Fault::SlowDisk(id, 2_000)).for_each(|fault| history.apply(&fault));
         history.cluster.clients.spawn(delete);
-        let faults = for_each(Fault::PowerCut).chain(for_each(Fault::Recover));
-        history.run_episode(&Episode(faults.collect()));
+        history.idle(500);
+        let faults = for_each(Fault::PowerCut)
+            .chain(for_each(|id| Fault::SlowDisk(id, SYNC_LATENCY_MS)))
+            .chain(for_each(Fault::Recover));
+        faults.for_each(|fault| history.apply(&fault));
+        history.settle();
     });
 }

@@ -353,9 +353,7 @@ impl StateLog {
     /// Empties the queues of a topic that was deleted at this position.
     fn clear_queues(&self, topic: &str, position: u64) {
         // After a power cut that takes the deletion back, nothing would fill the queues again.
-        if std::env::var_os("NOFIX").is_none()
-            && !self.store.wait_flushed(position + 1, FLUSH_TIMEOUT)
-        {
+        if !self.store.wait_flushed(position + 1, FLUSH_TIMEOUT) {
             tracing::warn!(topic, "queues are removed before their deletion is on disk");
         }
         self.note_deleted_queues(position);
