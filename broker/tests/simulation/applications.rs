@@ -319,7 +319,16 @@ async fn expire_lite_topic(session: &mut Session) -> Result<()> {
     sleep(Duration::from_secs(70)).await;
     session.expect_messages(&queue, &[]).await;
     session.send("new", &[("__LITE_TOPIC", "a")]).await?;
-    session.expect_messages(&queue, &["new"]).await;
+    // Until the master has removed its offsets and leases, the queue keeps its numbering.
+    let (admin, address) = (&session.clients.admin, &session.address);
+    let offset = harness::eventually("the new message is visible", async || {
+        let end = admin.max_offset(address, &queue, 0).await?;
+        ensure!(end > 0, "the queue is empty");
+        Ok(end - 1)
+    })
+    .await;
+    ensure!(offset <= 1, "the new message has the offset {offset}");
+    session.expect_messages_from(&queue, offset, &["new"]).await;
     Ok(())
 }
 

@@ -762,7 +762,12 @@ impl History {
             Fault::Pause(id) => cluster.pause(id),
             Fault::SkewClock(id, ms) => cluster.server(id).clock.set_skew_ms(ms),
             Fault::Kill(id) => cluster.kill(id),
-            Fault::PowerCut(id) => cluster.cut_power(id, self.rng.u64(..)),
+            Fault::PowerCut(id) => {
+                cluster.cut_power(id, self.rng.u64(..));
+                if let Some(group) = id.group() {
+                    cluster.ledger.lock().cut_power(group, cluster.now_ms());
+                }
+            }
             Fault::EmptyVolume(id) | Fault::ReplaceMachine(id) => {
                 cluster.kill(id);
                 cluster.server(id).volume.clear();

@@ -8,6 +8,8 @@ use crate::topology::ServerId;
 
 /// A master that is cut off knows it this long after its replacement.
 const NOTICE_MS: u64 = 3_000;
+/// A record is on disk after `flushCommitLogThoroughInterval` and the slowest sync.
+const UNSYNCED_MS: u64 = 13_000;
 /// Its queue 0 takes the sends of all but the asynchronous producers, which use queue 1.
 pub(crate) const TOPIC: &str = "orders";
 /// A topic with a quota, and the same queues.
@@ -233,6 +235,14 @@ impl Ledger {
         if !self.expectations.may_lose_state {
             tracing::info!("message {id} is consumed");
             self.group(group).consumed.insert(id, now_ms());
+        }
+    }
+
+    /// A power cut that may lose state also takes the last acknowledgements of an earlier episode.
+    pub(crate) fn cut_power(&mut self, group: u8, at_ms: u64) {
+        if self.expectations.may_lose_state {
+            let synced_until_ms = at_ms.saturating_sub(UNSYNCED_MS);
+            (self.group(group).consumed).retain(|_, consumed_ms| *consumed_ms < synced_until_ms);
         }
     }
 

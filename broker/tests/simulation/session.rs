@@ -124,10 +124,24 @@ impl Session {
 
     /// Waits until every member has exactly these messages in queue 0, and returns them.
     pub(crate) async fn expect_messages(&self, topic: &str, expected: &[&str]) -> Vec<MessageExt> {
+        self.expect_messages_from(topic, 0, expected).await
+    }
+
+    /// The same from this offset on.
+    pub(crate) async fn expect_messages_from(
+        &self,
+        topic: &str,
+        offset: i64,
+        expected: &[&str],
+    ) -> Vec<MessageExt> {
         let mut messages = Vec::new();
         for address in &self.members {
             messages = eventually("the messages of an application", async || {
-                let (messages, _) = self.clients.admin.pull(address, topic, 0, 0, 32).await?;
+                let (messages, _) = self
+                    .clients
+                    .admin
+                    .pull(address, topic, 0, offset, 32)
+                    .await?;
                 let found = bodies(&messages);
                 ensure!(found == expected, "{topic} has {found:?} at {address}");
                 Ok(messages)
