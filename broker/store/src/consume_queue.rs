@@ -555,9 +555,8 @@ impl ConsumeQueueStore {
             }
         };
         let min = partition(first, max, |i| {
-            Ok(self
-                .record_from(queue, i)?
-                .is_none_or(|(_, u)| (u.phy_offset as u64) < log_min))
+            let found = self.record_from(queue, i);
+            found.map(|found| found.is_none_or(|(_, u)| (u.phy_offset as u64) < log_min))
         })
         // Skip fillers, which stand for no record.
         .and_then(|min| {
@@ -671,16 +670,7 @@ fn remove_directory(dir: &Path) -> Result<(), StoreError> {
 
 /// Binary search: returns the first index in `from..to` for which `holds` is false. `holds` must be
 /// true before that index and false after it.
-pub(crate) fn partition(
-    from: i64,
-    to: i64,
-    holds: impl FnMut(i64) -> io::Result<bool>,
-) -> io::Result<i64> {
-    try_partition(from, to, holds)
-}
-
-/// [`partition`] with any type of error.
-pub(crate) fn try_partition<E>(
+pub(crate) fn partition<E>(
     mut from: i64,
     mut to: i64,
     mut holds: impl FnMut(i64) -> Result<bool, E>,

@@ -350,9 +350,8 @@ impl ConsumeQueueStore {
         for queue in self.load_all()? {
             let (first, max) = (queue.min_offset(), queue.max_offset());
             let end = partition(first, max, |i| {
-                Ok(self
-                    .record_from(&queue, i)?
-                    .is_none_or(|(_, u)| u.end() <= position))
+                let found = self.record_from(&queue, i);
+                found.map(|found| found.is_none_or(|(_, u)| u.end() <= position))
             })
             .map_err(|e| StoreError::io("read", &queue.dir, e))?;
             self.truncate_queue(&queue, end)?;

@@ -91,9 +91,8 @@ impl ConsumeQueueStore {
             for &base in inner.file_start_positions.iter().rev() {
                 let start = (base / UNIT as u64) as i64;
                 let n = partition(0, per_file, |i| {
-                    Ok(self
-                        .unit_on_file(queue, start + i)?
-                        .is_some_and(CqUnit::is_written))
+                    let unit = self.unit_on_file(queue, start + i);
+                    unit.map(|unit| unit.is_some_and(CqUnit::is_written))
                 })
                 .map_err(io)?;
                 if n > 0 {
@@ -104,9 +103,8 @@ impl ConsumeQueueStore {
         }
         let log_end = self.obsolete_from_phy_offset.load(Ordering::Acquire);
         end = partition(first, end, |i| {
-            Ok(self
-                .unit_on_file(queue, i)?
-                .is_some_and(|u| u.end() <= log_end))
+            let unit = self.unit_on_file(queue, i);
+            unit.map(|unit| unit.is_some_and(|u| u.end() <= log_end))
         })
         .map_err(io)?;
         // A power cut can lose pages in the middle, which then read as zeros and can mislead the

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::commit_log::record;
 use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedCommitLogRecord, StoredRecord};
-use crate::consume_queue::{ConsumeQueue, CqUnit, try_partition};
+use crate::consume_queue::{ConsumeQueue, CqUnit, partition};
 use crate::error::{ReadError, StoreError};
 use crate::store::{BoundaryType, MessageStore, QueryMessageResult};
 
@@ -343,7 +343,7 @@ impl MessageStore {
         // Records before the start of the log count as old. A lost record counts with the time of
         // the next one.
         let before = |limit: &dyn Fn(i64) -> bool| {
-            try_partition(min, max, |i| {
+            partition(min, max, |i| {
                 Ok(self.store_time_from(&queue, i)?.is_none_or(limit))
             })
         };
@@ -392,7 +392,7 @@ impl MessageStore {
             let unit = self.read_unit(queue, offset)?;
             Ok(unit.is_none_or(|unit| u64::try_from(unit.phy_offset).is_ok_and(|at| at < log_end)))
         };
-        try_partition(queue.min_offset(), queue.max_offset(), is_older).map(Some)
+        partition(queue.min_offset(), queue.max_offset(), is_older).map(Some)
     }
 
     /// Store timestamp of the record at a queue offset; None if it is not there.
