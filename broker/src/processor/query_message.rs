@@ -65,7 +65,7 @@ pub(crate) fn query_message(
     } else {
         broker
             .store
-            .query_below(topic, key, max_count, (begin, end), end_phy_offset)
+            .query_below(topic, key, max_count, (begin, end), end_phy_offset)?
     };
     // The index still has the messages of a deleted topic.
     found.records.retain(|record| {

@@ -87,9 +87,9 @@ pub fn error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// The operating system has failed a read of the log or of a queue; callers need not log that.
-/// Unlike an expired, missing or damaged record, the data may be readable later, so the caller must
-/// not move past it.
+/// The operating system has failed a read of the log, a queue or the index; callers need not log
+/// that. Unlike an expired, missing or damaged record, the data may be readable later, so the
+/// caller must not move past it.
 #[derive(Debug, thiserror::Error)]
 #[error("the store cannot be read: {0}")]
 pub struct ReadError(io::Error);
@@ -119,6 +119,15 @@ impl ReadErrorReporter {
             tracing::error!(topic, queue_id, failures, %error, "a consume queue cannot be read");
         }
         ReadError(error)
+    }
+
+    #[cold]
+    pub(crate) fn of_index(&self, error: &StoreError) -> ReadError {
+        let error = error_chain(error);
+        if let Some(failures) = self.sample() {
+            tracing::error!(failures, error, "the index cannot be read");
+        }
+        ReadError(io::Error::other(error))
     }
 
     /// Counts a failure. Returns the total if this one is to be logged.

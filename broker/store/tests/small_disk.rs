@@ -205,7 +205,9 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
         assert!(bodies(&store, "t", 0, 0) == sender.acknowledged);
         check_lite_queue(&store, sender.acknowledged.len());
         let last = sender.acknowledged.len() - 1;
-        let found = store.query("t", &format!("k{last}"), 9, 0, i64::MAX);
+        let found = store
+            .query("t", &format!("k{last}"), 9, 0, i64::MAX)
+            .unwrap();
         assert_eq!(found.records.len(), 1);
     }
 }

@@ -876,7 +876,7 @@ impl TimerMessageService {
                 "timer messages are gone from the log, or have no time"
             );
         }
-        let due = self.restore_overdue(&late, now);
+        let due = self.restore_overdue(&late, now)?;
         let cursor = from + i64::try_from(places.len()).unwrap_or(0);
         let queue_offset = match work.destination {
             Some(_) => cursor,
@@ -905,7 +905,7 @@ impl TimerMessageService {
         &self,
         records: &[(TimerRecordKind, &'a [u8])],
         now: i64,
-    ) -> Vec<DueMessage<'a>> {
+    ) -> Result<Vec<DueMessage<'a>>, ReadError> {
         let mut cancellations = TimerCancellations::default();
         let mut messages = Vec::with_capacity(records.len());
         for (kind, record) in records {
@@ -918,17 +918,17 @@ impl TimerMessageService {
             }
         }
         messages.retain(|message| !cancellations.covers(message.properties));
-        let restore = |message| self.restore(message, now);
+        let restore = |message| self.restore(message, now).transpose();
         messages.into_iter().filter_map(restore).collect()
     }
 
     /// Whether the key index has a later record of this message: its delivery, its recall, or a
     /// copy that waits instead of it (upstream `Timeline`).
-    fn is_superseded(&self, message: &MessageRecordView<'_>) -> bool {
+    fn is_superseded(&self, message: &MessageRecordView<'_>) -> Result<bool, ReadError> {
         let text = |name| std::str::from_utf8(message.property(name)?).ok();
         let (Some(key), Some(topic)) = (text(property::UNIQ_KEY), text(property::REAL_TOPIC))
         else {
-            return false;
+            return Ok(false);
         };
         let is_successor = |other: MessageRecordView<'_>| {
             let has_same = |name| other.property(name) == message.property(name);
@@ -937,11 +937,14 @@ impl TimerMessageService {
                 && has_same(TIMER_OUT_MS)
                 && (other.topic == topic.as_bytes() || has_same(property::REAL_TOPIC))
         };
-        [topic, TIMER_TOPIC].into_iter().any(|topic| {
-            let found = self.store.query(topic, key, usize::MAX, 0, i64::MAX);
+        for topic in [topic, TIMER_TOPIC] {
+            let found = self.store.query(topic, key, usize::MAX, 0, i64::MAX)?;
             let mut records = found.records.iter();
-            records.any(|record| MessageRecordView::parse(record).is_ok_and(is_successor))
-        })
+            if records.any(|record| MessageRecordView::parse(record).is_ok_and(is_successor)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Delivers one batch of the messages that are due at the time `complete_until`.
@@ -1055,7 +1058,7 @@ impl TimerMessageService {
             };
             match record.filter(is_due) {
                 Some(record) if !slot.cancellations.covers(record.properties) => {
-                    due.extend(self.restore(record, now))
+                    due.extend(self.restore(record, now)?)
                 }
                 Some(_) => {}
                 None => gone += 1,
@@ -1068,9 +1071,13 @@ impl TimerMessageService {
     }
 
     /// The message as consumers get it.
-    fn restore<'a>(&self, record: MessageRecordView<'a>, now: i64) -> Option<DueMessage<'a>> {
-        if self.settings.rocksdb_enabled && self.is_superseded(&record) {
-            return None;
+    fn restore<'a>(
+        &self,
+        record: MessageRecordView<'a>,
+        now: i64,
+    ) -> Result<Option<DueMessage<'a>>, ReadError> {
+        if self.settings.rocksdb_enabled && self.is_superseded(&record)? {
+            return Ok(None);
         }
         let mut properties = record.properties.to_vec();
         if record.property(TIMER_ROLLED_FROM).is_some() {
@@ -1081,7 +1088,7 @@ impl TimerMessageService {
         };
         set(TIMER_ENQUEUE_MS, record.store_timestamp);
         set(TIMER_DEQUEUE_MS, now);
-        self.deliverer.restore(record, Cow::Owned(properties))
+        Ok(self.deliverer.restore(record, Cow::Owned(properties)))
     }
 
     /// Finds the waiting messages of a part of the log that should be deleted.

@@ -214,6 +214,10 @@ impl MessageStore {
 
     /// Returns up to `max` records whose key or unique key has the same hash as `key`, stored
     /// within `begin..=end` (ms). Blocks.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read now.
     pub fn query(
         &self,
         topic: &str,
@@ -221,11 +225,15 @@ impl MessageStore {
         max: usize,
         begin: i64,
         end: i64,
-    ) -> QueryMessageResult {
+    ) -> Result<QueryMessageResult, ReadError> {
         self.query_below(topic, key, max, (begin, end), u64::MAX)
     }
 
     /// Like [`MessageStore::query`], for the records before a position of the log: the next page.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read now.
     pub fn query_below(
         &self,
         topic: &str,
@@ -233,39 +241,37 @@ impl MessageStore {
         max: usize,
         (begin, end): (i64, i64),
         below: u64,
-    ) -> QueryMessageResult {
+    ) -> Result<QueryMessageResult, ReadError> {
         let Some(index) = &self.index else {
-            return QueryMessageResult::default();
+            return Ok(QueryMessageResult::default());
         };
         let hash = record::index_hash(record::java_hash(record::java_hash(0, topic), "#"), key);
         let max = max.min(MAX_QUERY);
         let found = index
             .query(hash, max, begin, end, below)
-            .unwrap_or_else(|error| {
-                tracing::error!(topic, key, %error, "the index cannot be read");
-                Vec::new()
-            });
+            .map_err(|error| self.log.read_errors.of_index(&error))?;
         // The index contains only hashes and whole seconds. Remove records that do not match
         // exactly.
         let wanted = |record: &Bytes| {
             StoredRecord::parse(record, false)
                 .is_some_and(|r| r.topic == topic && (begin..=end).contains(&r.store_timestamp))
         };
-        let mut bytes = 0;
-        let fits = |record: &Bytes| {
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        for phy_offset in found {
+            let Some(record) = self.record_at_known(phy_offset)?.filter(wanted) else {
+                continue;
+            };
             bytes += record.len();
-            bytes <= MAX_QUERY_BYTES.max(record.len())
-        };
-        QueryMessageResult {
-            records: found
-                .into_iter()
-                .filter_map(|phy_offset| self.record_at_known(phy_offset).ok().flatten())
-                .filter(wanted)
-                .take_while(fits)
-                .collect(),
+            if bytes > MAX_QUERY_BYTES.max(record.len()) {
+                break;
+            }
+            records.push(record);
+        }
+        Ok(QueryMessageResult {
+            records,
             index_last_update_timestamp: index.last_timestamp(),
             index_last_update_phy_offset: index.last_phy().map_or(0, |p| p as i64),
-        }
+        })
     }
 
     fn store_time(&self, queue: &ConsumeQueue, queue_offset: i64) -> Option<i64> {

@@ -316,6 +316,7 @@ fn keys_and_times_find_their_records() {
     let offsets = |store: &MessageStore, key: &str, begin, end| -> Vec<i64> {
         store
             .query("t", key, 64, begin, end)
+            .unwrap()
             .records
             .iter()
             .map(|r| i64_at(r, 20))
@@ -324,7 +325,13 @@ fn keys_and_times_find_their_records() {
     assert_eq!(offsets(&store, "k7", 0, i64::MAX), [407, 307, 207, 107, 7]);
     assert_eq!(offsets(&store, "k7", 12_000, 13_999), [307, 207]);
     assert_eq!(offsets(&store, "common", 0, i64::MAX).len(), 64);
-    assert!(store.query("u", "k7", 64, 0, i64::MAX).records.is_empty());
+    assert!(
+        store
+            .query("u", "k7", 64, 0, i64::MAX)
+            .unwrap()
+            .records
+            .is_empty()
+    );
     assert_eq!(
         store
             .offset_by_time("t", 0, 10_055, BoundaryType::Lower)

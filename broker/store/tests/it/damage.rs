@@ -81,7 +81,9 @@ fn ask(store: &MessageStore) {
         }
     }
     for key in 0..20 {
-        store.query("t", &format!("k{key}"), 64, 0, i64::MAX);
+        store
+            .query("t", &format!("k{key}"), 64, 0, i64::MAX)
+            .unwrap();
     }
     store.record_at(store.min_phy_offset()).unwrap();
 }

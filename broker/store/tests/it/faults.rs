@@ -307,7 +307,13 @@ fn a_log_is_given_up_on_a_full_disk() {
         (entry, 32 << 10)
     );
     assert_eq!(store.max_offset("t", 0), 0);
-    assert!(store.query("t", "k", 9, 0, i64::MAX).records.is_empty());
+    assert!(
+        store
+            .query("t", "k", 9, 0, i64::MAX)
+            .unwrap()
+            .records
+            .is_empty()
+    );
     disk.write.store(0, Ordering::SeqCst);
     wait(|| store.writable().is_ok());
     crash(store);
@@ -318,7 +324,12 @@ fn a_log_is_given_up_on_a_full_disk() {
 fn restarted(root: &std::path::Path) -> (Arc<FaultyDisk>, Arc<MessageStore>) {
     let (_, store) = faulty(root, FlushDiskType::AsyncFlush);
     put(&store, "t", 0, b"one");
-    put(&store, "t", 0, b"two");
+    let keyed = TestMessage {
+        body: b"two",
+        key: "k",
+        ..TestMessage::default()
+    };
+    append(&store, "t", 0, &[keyed]).unwrap();
     put(&store, "other", 0, b"last");
     store.shutdown();
     drop(store);
@@ -357,4 +368,15 @@ fn a_search_by_time_or_position_reports_a_failed_read() {
     disk.reads_fail.store(false, Ordering::SeqCst);
     assert_eq!(first().unwrap(), 0);
     assert!(store.record_at(0).unwrap().is_some());
+}
+
+#[test]
+fn a_search_by_key_reports_a_failed_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, store) = restarted(dir.path());
+    let search = || store.query("t", "k", 9, 0, i64::MAX);
+    disk.reads_fail.store(true, Ordering::SeqCst);
+    assert!(search().is_err());
+    disk.reads_fail.store(false, Ordering::SeqCst);
+    assert_eq!(search().unwrap().records.len(), 1);
 }

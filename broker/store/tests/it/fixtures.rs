@@ -156,7 +156,7 @@ fn check(store: &MessageStore, expect: &Value) {
                 .iter()
                 .map(|w| (w[0].as_i64().unwrap(), w[1].as_i64().unwrap()))
                 .collect();
-            let found = store.query(topic, key, 64, 0, i64::MAX).records;
+            let found = store.query(topic, key, 64, 0, i64::MAX).unwrap().records;
             let mut found: Vec<(i64, i64)> = found
                 .iter()
                 .map(|r| (i64::from(i32_at(r, 12)), i64_at(r, 20)))

@@ -53,8 +53,8 @@ fn a_copy_in_chunks_of_any_size_is_byte_for_byte_the_same_and_can_take_over() {
             );
         }
         assert_eq!(
-            slave.query("t", "k3", 9, 0, i64::MAX).records,
-            master.query("t", "k3", 9, 0, i64::MAX).records
+            slave.query("t", "k3", 9, 0, i64::MAX).unwrap().records,
+            master.query("t", "k3", 9, 0, i64::MAX).unwrap().records
         );
         // Compare only files with content. Each store creates its next file in the background, at a
         // different time.
@@ -188,7 +188,13 @@ fn expired_segments_go_and_minimum_offsets_rise() {
         (result.status, result.next_begin_offset),
         (GetMessageStatus::OffsetTooSmall, min)
     );
-    assert!(store.query("t", "k3", 9, 0, i64::MAX).records.is_empty());
+    assert!(
+        store
+            .query("t", "k3", 9, 0, i64::MAX)
+            .unwrap()
+            .records
+            .is_empty()
+    );
     assert!(store.record_at(0).unwrap().is_none());
     wait(|| {
         fs::read_dir(dir.path().join("consumequeue/t/0"))
@@ -390,7 +396,10 @@ fn lost_and_damaged_index_files_are_rebuilt() {
         for _ in 0..2 {
             let store = open(small(dir.path()));
             for i in 0..700 {
-                let found = store.query("t", &format!("k{i}"), 9, 0, i64::MAX).records;
+                let found = store
+                    .query("t", &format!("k{i}"), 9, 0, i64::MAX)
+                    .unwrap()
+                    .records;
                 assert_eq!(found.len(), 1, "k{i} after damage {n}");
             }
             store.shutdown();
@@ -413,7 +422,7 @@ fn index_files_are_deleted_while_queries_read_them() {
         for _ in 0..2 {
             scope.spawn(|| {
                 while !done.load(std::sync::atomic::Ordering::Relaxed) {
-                    let found = store.query("t", "all", 64, 0, i64::MAX).records;
+                    let found = store.query("t", "all", 64, 0, i64::MAX).unwrap().records;
                     assert!(found.len() <= 64);
                 }
             });
@@ -438,9 +447,29 @@ fn index_files_are_deleted_while_queries_read_them() {
         }
         done.store(true, std::sync::atomic::Ordering::Relaxed);
     });
-    wait(|| store.query("t", "all", 64, 0, i64::MAX).records.len() == 64);
-    assert!(store.query("t", "k0", 9, 0, i64::MAX).records.is_empty());
-    assert_eq!(store.query("t", "k2999", 9, 0, i64::MAX).records.len(), 1);
+    wait(|| {
+        store
+            .query("t", "all", 64, 0, i64::MAX)
+            .unwrap()
+            .records
+            .len()
+            == 64
+    });
+    assert!(
+        store
+            .query("t", "k0", 9, 0, i64::MAX)
+            .unwrap()
+            .records
+            .is_empty()
+    );
+    assert_eq!(
+        store
+            .query("t", "k2999", 9, 0, i64::MAX)
+            .unwrap()
+            .records
+            .len(),
+        1
+    );
     wait(|| fs::read_dir(dir.path().join("index")).unwrap().count() < 20);
 }
 

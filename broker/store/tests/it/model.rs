@@ -116,7 +116,10 @@ fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
         assert_eq!(bodies(store, "q", queue_id, min), wanted);
     }
     for known in model.iter().rev().take(3).filter(|k| !k.key.is_empty()) {
-        let found = store.query("q", &known.key, 64, 0, i64::MAX).records;
+        let found = store
+            .query("q", &known.key, 64, 0, i64::MAX)
+            .unwrap()
+            .records;
         assert_eq!(
             found
                 .iter()
