@@ -29,7 +29,7 @@ pub(super) struct ConsumerLag {
     /// Messages that consumers have got, but not acknowledged.
     pub(super) in_flight: i64,
     /// How long the first message that is not acknowledged has been waiting; `None` if there was no
-    /// time to read it.
+    /// time to read it, or the read failed.
     pub(super) lag_ms: Option<i64>,
     /// The same for the first message that no consumer has got.
     pub(super) queueing_ms: Option<i64>,
@@ -73,7 +73,7 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
             let stored = source.topic(&group, &topic);
             let age = |first: OldestBacklogMessage| {
                 let in_time = broker.node.clock.monotonic() < deadline;
-                in_time.then(|| first.age_ms(broker, &stored))
+                in_time.then(|| first.age_ms(broker, &stored))?
             };
             backlog.lag_ms = age(first.unacknowledged);
             backlog.queueing_ms = if first.unread == first.unacknowledged {
@@ -91,21 +91,26 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
 /// The backlog in all lite topics of a group, under the name of their parent.
 fn of_lite_topics(broker: &BrokerState, group: String) -> Option<ConsumerLag> {
     let lag = LiteConsumerGroupLag::of(broker, &group, 0)?;
+    let age_ms = lag.age_ms(broker.node.clock.now_ms());
     Some(ConsumerLag {
         group,
         is_retry: false,
         ready: lag.messages - lag.in_flight,
         in_flight: lag.in_flight,
-        lag_ms: Some(lag.age_ms(broker.node.clock.now_ms())),
+        lag_ms: lag.failed_read.is_none().then_some(age_ms),
         queueing_ms: None,
         topic: lag.parent_topic,
     })
 }
 
-/// The first of several messages in the log, in different queues of a topic: position, queue,
-/// offset there.
+/// The first of several messages in the log, in different queues of a topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct OldestBacklogMessage(Option<(i64, i32, i64)>);
+struct OldestBacklogMessage {
+    /// Position, queue, and offset there.
+    place: Option<(i64, i32, i64)>,
+    /// A queue could not be read, and may have an older message.
+    is_unknown: bool,
+}
 
 impl OldestBacklogMessage {
     /// Looks at the messages of a queue from `offset` to `end`.
@@ -116,17 +121,25 @@ impl OldestBacklogMessage {
             return;
         }
         let Ok(unit) = broker.store.query_consume_queue(topic, queue_id, offset, 1) else {
+            self.is_unknown = true;
             return;
         };
         let found = unit.first().map(|unit| (unit.0, queue_id, offset));
-        self.0 = self.0.into_iter().chain(found).min();
+        self.place = self.place.into_iter().chain(found).min();
     }
 
-    /// 0 without a message.
-    fn age_ms(self, broker: &BrokerState, topic: &str) -> i64 {
-        self.0
-            .and_then(|(_, queue_id, offset)| broker.store.store_time_at(topic, queue_id, offset))
-            .map_or(0, |at| (broker.node.clock.now_ms() - at).max(0))
+    /// 0 without a message; `None` after a failed read.
+    fn age_ms(self, broker: &BrokerState, topic: &str) -> Option<i64> {
+        if self.is_unknown {
+            return None;
+        }
+        let stored = match self.place {
+            Some((_, queue_id, offset)) => {
+                broker.store.store_time_at(topic, queue_id, offset).ok()?
+            }
+            None => None,
+        };
+        Some(stored.map_or(0, |at| (broker.node.clock.now_ms() - at).max(0)))
     }
 }
 
@@ -136,7 +149,7 @@ struct OldestUnackedAndUnreadMessages {
     unread: OldestBacklogMessage,
 }
 
-/// Everything but the ages. Returns `None` if there is no such topic.
+/// Everything but the ages. Returns `None` if there is no such topic, or a queue cannot be loaded.
 fn measure(
     broker: &BrokerState,
     group: &str,
@@ -153,7 +166,7 @@ fn measure(
     let (mut ready, mut in_flight) = (0, 0);
     let mut firsts = OldestUnackedAndUnreadMessages::default();
     for id in 0..config.write_queue_nums.max(config.read_queue_nums) {
-        let end = broker.store.max_offset(stored, id);
+        let (_, end) = broker.store.offset_range(stored, id).ok()?;
         let on_lease = leases.as_ref().and_then(|leases| {
             let lease_queues = leases.lock()?;
             lease_queues

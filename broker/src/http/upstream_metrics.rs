@@ -293,8 +293,12 @@ fn storage(page: &mut MetricsPage, broker: &BrokerState) {
     ] {
         page.gauges(name, help, vec![(labels(), value)]);
     }
-    // Without a message there is no age.
-    let oldest = Some(broker.store.earliest_message_time()).filter(|at| *at > 0);
+    // Without a message, or if it cannot be read, there is no age.
+    let oldest = broker
+        .store
+        .earliest_message_time()
+        .ok()
+        .filter(|at| *at > 0);
     let age = oldest.map(|at| (labels(), (broker.node.clock.now_ms() - at).max(0)));
     page.gauges(
         "rocketmq_storage_message_reserve_time_milliseconds",
@@ -331,7 +335,8 @@ fn delayed(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardi
     );
 
     let now = broker.node.clock.now_ms();
-    let mut latest = timer_seconds;
+    // `None` after a failed read.
+    let mut latest = Some(timer_seconds);
     let mut levels = Vec::new();
     for waiting in broker.schedule.waiting() {
         let (level, queue_id) = (waiting.level, queue_of_level(waiting.level));
@@ -340,9 +345,13 @@ fn delayed(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardi
             broker
                 .store
                 .store_time_at(SCHEDULE_TOPIC, queue_id, waiting.next_queue_offset);
-        if let Some(stored) = stored {
-            let due = stored + broker.schedule.levels().delay_ms(level);
-            latest = latest.max((now - due) / 1000);
+        match stored {
+            Ok(Some(stored)) => {
+                let due = stored + broker.schedule.levels().delay_ms(level);
+                latest = latest.map(|latest| latest.max((now - due) / 1000));
+            }
+            Ok(None) => {}
+            Err(_) => latest = None,
         }
     }
     page.gauges(
@@ -350,9 +359,11 @@ fn delayed(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardi
         "messages that wait for a delay level",
         levels,
     );
-    page.gauge(
-        "rocketmq_broker_delivery_late_seconds",
-        "how late the delivery of delayed messages is",
-        latest,
-    );
+    if let Some(latest) = latest {
+        page.gauge(
+            "rocketmq_broker_delivery_late_seconds",
+            "how late the delivery of delayed messages is",
+            latest,
+        );
+    }
 }

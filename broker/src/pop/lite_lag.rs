@@ -9,7 +9,7 @@ use std::collections::BinaryHeap;
 use broker_core::BrokerState;
 use protocol::body::LiteLagInfo;
 use protocol::lite::{LiteGroupAttributes, parse_queue_name};
-use store::LightQueueInfo;
+use store::{LightQueueInfo, ReadError};
 
 /// Least length of the two rankings in which the oldest message is looked for.
 const MIN_RANKED: usize = 8;
@@ -28,6 +28,8 @@ pub(crate) struct LiteConsumerGroupLag {
     /// every lite topic would take too long, so these are chosen among the largest and among those
     /// that have been idle longest.
     pub(crate) top_by_age: Vec<LiteLagInfo>,
+    /// Set if the time of a message could not be read. The counts are right all the same.
+    pub(crate) failed_read: Option<ReadError>,
 }
 
 impl LiteConsumerGroupLag {
@@ -58,11 +60,17 @@ impl LiteConsumerGroupLag {
             keep_smallest(&mut largest, ranked, Reverse(count), &row);
             keep_smallest(&mut idlest, ranked, info.last_store_timestamp, &row);
         }
-        let describe = |(queue, first, lag_count): (String, i64, i64)| LiteLagInfo {
-            lite_topic: parse_queue_name(&queue).map_or("", |(_, name)| name).into(),
-            lag_count,
-            earliest_unconsumed_timestamp: (broker.store.store_time_at(&queue, 0, first))
-                .unwrap_or(-1),
+        let mut describe = |(queue, first, lag_count): (String, i64, i64)| {
+            let time = broker.store.store_time_at(&queue, 0, first);
+            let time = time.unwrap_or_else(|error| {
+                lag.failed_read = Some(error);
+                None
+            });
+            LiteLagInfo {
+                lite_topic: parse_queue_name(&queue).map_or("", |(_, name)| name).into(),
+                lag_count,
+                earliest_unconsumed_timestamp: time.unwrap_or(-1),
+            }
         };
         let largest = largest.into_sorted_vec().into_iter();
         lag.top_by_count = largest.map(|(_, row)| describe(row)).collect();
@@ -74,6 +82,11 @@ impl LiteConsumerGroupLag {
             .sort_by_cached_key(|row| (row.earliest_unconsumed_timestamp, row.lite_topic.clone()));
         lag.top_by_age.dedup();
         Some(lag)
+    }
+
+    /// Fails if the time of a message could not be read.
+    pub(crate) fn require_times(mut self) -> Result<Self, ReadError> {
+        self.failed_read.take().map_or(Ok(self), Err)
     }
 
     /// The store time of the first message in [`Self::top_by_age`], in ms since 1970.

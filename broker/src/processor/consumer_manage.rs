@@ -269,7 +269,7 @@ pub(crate) fn get_earliest_msg_storetime(
 ) -> RequestHandlerResult {
     let timestamp = broker
         .store
-        .earliest_store_time(request.text("topic")?, queue_of(broker, request)?);
+        .earliest_store_time(request.text("topic")?, queue_of(broker, request)?)?;
     Ok(RemotingCommand::response(response_code::SUCCESS)
         .with_ext("timestamp", timestamp.to_string()))
 }

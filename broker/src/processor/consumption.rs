@@ -47,6 +47,7 @@ pub(crate) fn get_consume_stats(
     if bound_parent(broker, group).is_some_and(is_asked)
         && let Some(lag) = LiteConsumerGroupLag::of(broker, group, 0)
     {
+        let lag = lag.require_times()?;
         stats.lite_lag = Some(lag.messages);
         stats.lite_lag_ms = Some(lag.age_ms(broker.node.clock.now_ms()));
         stats.consume_tps = broker.node.stats.group_tps(&lag.parent_topic, group);
@@ -134,7 +135,7 @@ fn add_consume_stats(
             0 => 0,
             offset => broker
                 .store
-                .store_time_at(name, queue_id, offset - 1)
+                .store_time_at(name, queue_id, offset - 1)?
                 .unwrap_or(0)
                 .max(0),
         };
@@ -229,12 +230,15 @@ pub(crate) fn query_consume_time_span(
         .ok_or_else(|| RequestError::topic_absent(name))?;
     let store = &broker.store;
     store.load_queues([name])?;
-    let time_at = |queue_id, offset| store.store_time_at(name, queue_id, offset).unwrap_or(-1);
-    let span = |queue_id| {
+    let time_at = |queue_id, offset| {
+        let time = store.store_time_at(name, queue_id, offset);
+        time.map(|time| time.unwrap_or(-1))
+    };
+    let span = |queue_id| -> Result<QueueTimeSpan, RequestError> {
         let max = store.max_offset(name, queue_id);
-        let min_time = store.earliest_store_time(name, queue_id);
+        let min_time = store.earliest_store_time(name, queue_id)?;
         let max_time = if max > 0 {
-            time_at(queue_id, max - 1)
+            time_at(queue_id, max - 1)?
         } else {
             -1
         };
@@ -244,16 +248,16 @@ pub(crate) fn query_consume_time_span(
             .query(group, name, queue_id)
             .unwrap_or(0);
         let consume_time = if consumed > 0 {
-            time_at(queue_id, consumed - 1)
+            time_at(queue_id, consumed - 1)?
         } else {
             min_time
         };
         let delay = if consumed < max {
-            broker.node.clock.now_ms() - time_at(queue_id, consumed)
+            broker.node.clock.now_ms() - time_at(queue_id, consumed)?
         } else {
             0
         };
-        QueueTimeSpan {
+        Ok(QueueTimeSpan {
             consume_time_stamp: consume_time,
             consume_time_stamp_str: Some(time_text(consume_time)),
             delay_time: delay,
@@ -262,10 +266,11 @@ pub(crate) fn query_consume_time_span(
             message_queue: MessageQueue::new(name, broker.node.name(), queue_id),
             min_time_stamp: min_time,
             min_time_stamp_str: Some(time_text(min_time)),
-        }
+        })
     };
+    let spans = (0..topic.config.read_queue_nums).map(span);
     ok_json(&QueryConsumeTimeSpanBody {
-        consume_time_span_set: (0..topic.config.read_queue_nums).map(span).collect(),
+        consume_time_span_set: spans.collect::<Result<_, _>>()?,
     })
 }
 

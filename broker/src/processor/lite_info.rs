@@ -9,6 +9,7 @@ use protocol::body::*;
 use protocol::header::*;
 use protocol::lite::{self, LiteGroupAttributes};
 use protocol::{RemotingCommand, response_code};
+use store::ReadError;
 
 use super::handler::{RequestError, RequestHandlerResult, ok, ok_json};
 use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent, first_unacknowledged};
@@ -128,27 +129,35 @@ pub(crate) fn get_lite_group_info(
     let header: GetLiteGroupInfoRequestHeader = request.header()?;
     let group = &header.group;
     let name = header.lite_topic.as_ref().filter(|name| !name.is_empty());
-    let body = with_bound_group(broker, group, |bound| GetLiteGroupInfoResponseBody {
-        group: group.clone(),
-        parent_topic: bound.parent_topic.to_owned(),
-        lite_topic: name.cloned(),
-        ..match name {
+    let body = with_bound_group(broker, group, |bound| {
+        let lag = match name {
             Some(name) => lag_in_one(broker, group, &bound, name),
             None => lag_in_all(broker, group, rows(header.top_k.unwrap_or(0), MAX_TOP_K)),
-        }
-    })?;
+        };
+        lag.map(|lag| GetLiteGroupInfoResponseBody {
+            group: group.clone(),
+            parent_topic: bound.parent_topic.to_owned(),
+            lite_topic: name.cloned(),
+            ..lag
+        })
+    })??;
     ok_json(&body)
 }
 
-fn lag_in_all(broker: &BrokerState, group: &str, top_k: usize) -> GetLiteGroupInfoResponseBody {
+fn lag_in_all(
+    broker: &BrokerState,
+    group: &str,
+    top_k: usize,
+) -> Result<GetLiteGroupInfoResponseBody, ReadError> {
     let lag = LiteConsumerGroupLag::of(broker, group, top_k).unwrap_or_default();
-    GetLiteGroupInfoResponseBody {
+    let lag = lag.require_times()?;
+    Ok(GetLiteGroupInfoResponseBody {
         earliest_unconsumed_timestamp: lag.earliest_ms().unwrap_or(-1),
         total_lag_count: lag.messages,
         lag_count_top_k: lag.top_by_count.into_iter().take(top_k).collect(),
         lag_timestamp_top_k: lag.top_by_age.into_iter().take(top_k).collect(),
         ..GetLiteGroupInfoResponseBody::default()
-    }
+    })
 }
 
 fn lag_in_one(
@@ -156,28 +165,28 @@ fn lag_in_one(
     group: &str,
     bound: &LiteGroupAttributes<'_>,
     name: &str,
-) -> GetLiteGroupInfoResponseBody {
+) -> Result<GetLiteGroupInfoResponseBody, ReadError> {
     let queue = lite::queue_name(bound.parent_topic, name);
     let time_at = |offset| broker.store.store_time_at(&queue, 0, offset);
     let info = broker.store.light_queue(&queue);
-    let offsets = info.and_then(|info| {
-        let first = first_unacknowledged(broker, group, bound, &queue, info)?;
-        Some(OffsetWrapper {
+    let first = info.and_then(|info| first_unacknowledged(broker, group, bound, &queue, info));
+    let offsets = match info.zip(first) {
+        Some((info, first)) => Some(OffsetWrapper {
             broker_offset: info.max_offset,
             consumer_offset: first,
-            last_timestamp: time_at(first - 1).unwrap_or(0),
+            last_timestamp: time_at(first - 1)?.unwrap_or(0),
             pull_offset: None,
-        })
-    });
+        }),
+        None => None,
+    };
     let behind = offsets.as_ref().filter(|offsets| offsets.lag() > 0);
-    GetLiteGroupInfoResponseBody {
-        earliest_unconsumed_timestamp: behind
-            .and_then(|offsets| time_at(offsets.consumer_offset))
-            .unwrap_or(-1),
+    let earliest = behind.map_or(Ok(None), |offsets| time_at(offsets.consumer_offset))?;
+    Ok(GetLiteGroupInfoResponseBody {
+        earliest_unconsumed_timestamp: earliest.unwrap_or(-1),
         total_lag_count: info.map_or(-1, |_| behind.map_or(0, OffsetWrapper::lag)),
         lite_topic_offset_wrapper: offsets,
         ..GetLiteGroupInfoResponseBody::default()
-    }
+    })
 }
 
 /// TRIGGER_LITE_DISPATCH (200079).

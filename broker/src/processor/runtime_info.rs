@@ -193,10 +193,10 @@ fn table(context: &BrokerContext) -> BTreeMap<String, String> {
         },
     );
     put("commitLogMaxOffset", max.to_string());
-    put(
-        "earliestMessageTimeStamp",
-        store.earliest_message_time().to_string(),
-    );
+    // The other figures matter most when the disk fails, so only this one is left out.
+    if let Ok(time) = store.earliest_message_time() {
+        put("earliestMessageTimeStamp", time.to_string());
+    }
     put(
         "dispatchBehindBytes",
         store_stats.dispatch_behind_bytes.to_string(),

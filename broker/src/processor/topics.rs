@@ -326,7 +326,7 @@ pub(crate) fn get_topic_stats_info(
         .get(name)
         .ok_or_else(|| RequestError::topic_absent(name))?;
     broker.store.load_queues([name])?;
-    let queue = |queue_id| {
+    let queue = |queue_id| -> Result<_, RequestError> {
         let (min, max) = (
             broker.store.min_offset(name, queue_id).max(0),
             broker.store.max_offset(name, queue_id).max(0),
@@ -334,7 +334,7 @@ pub(crate) fn get_topic_stats_info(
         let updated = if max > 0 {
             broker
                 .store
-                .store_time_at(name, queue_id, max - 1)
+                .store_time_at(name, queue_id, max - 1)?
                 .unwrap_or(0)
         } else {
             0
@@ -344,17 +344,17 @@ pub(crate) fn get_topic_stats_info(
             max_offset: max,
             min_offset: min,
         };
-        (
+        Ok((
             MessageQueue::new(name, broker.node.name(), queue_id),
             offset,
-        )
+        ))
     };
     let queues = topic
         .config
         .read_queue_nums
         .max(topic.config.write_queue_nums);
     let table = TopicStatsTable {
-        offset_table: (0..queues).map(queue).collect(),
+        offset_table: (0..queues).map(queue).collect::<Result<_, _>>()?,
         topic_put_tps: Some(broker.node.stats.topic_tps(name)),
     };
     ok_keyed(request, &table)

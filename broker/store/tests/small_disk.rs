@@ -241,7 +241,9 @@ fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is
     store.reconfigure(&config);
     wait(|| store.writable().is_ok() && store.written_offset() == store.appended_offset());
     wait(|| {
-        ratio() < 0.85 && store.min_offset("t", 0) > 0 && store.earliest_store_time("t", 0) >= 0
+        ratio() < 0.85
+            && store.min_offset("t", 0) > 0
+            && store.earliest_store_time("t", 0).unwrap() >= 0
     });
     sender.settle(&store);
     let mut min = 0;

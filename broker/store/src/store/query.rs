@@ -274,15 +274,6 @@ impl MessageStore {
         })
     }
 
-    fn store_time(&self, queue: &ConsumeQueue, queue_offset: i64) -> Option<i64> {
-        let unit = self
-            .queues
-            .unit(queue, queue_offset)
-            .filter(|u| !u.is_filler())?;
-        self.store_time_at_phy(u64::try_from(unit.phy_offset).ok()?)
-            .ok()?
-    }
-
     /// Store timestamp of the first readable record at or after a queue offset. `None` if it is
     /// before the start of the log.
     fn store_time_from(
@@ -402,23 +393,47 @@ impl MessageStore {
     }
 
     /// Store timestamp of the record at a queue offset; None if it is not there.
-    pub fn store_time_at(&self, topic: &str, queue_id: i32, queue_offset: i64) -> Option<i64> {
-        self.store_time(&*self.find_queue(topic, queue_id)?, queue_offset)
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read now.
+    pub fn store_time_at(
+        &self,
+        topic: &str,
+        queue_id: i32,
+        queue_offset: i64,
+    ) -> Result<Option<i64>, ReadError> {
+        let Some(queue) = self.try_find_queue(topic, queue_id)? else {
+            return Ok(None);
+        };
+        let unit = self
+            .read_unit(&queue, queue_offset)?
+            .filter(|unit| !unit.is_filler());
+        let position = unit.and_then(|unit| u64::try_from(unit.phy_offset).ok());
+        position.map_or(Ok(None), |position| self.store_time_at_phy(position))
     }
 
     /// Store timestamp of the queue's first record, or -1.
-    pub fn earliest_store_time(&self, topic: &str, queue_id: i32) -> i64 {
-        let Some(queue) = self.find_queue(topic, queue_id) else {
-            return -1;
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read now.
+    pub fn earliest_store_time(&self, topic: &str, queue_id: i32) -> Result<i64, ReadError> {
+        let Some(queue) = self.try_find_queue(topic, queue_id)? else {
+            return Ok(-1);
         };
-        let time = self.store_time_from(&queue, queue.min_offset());
-        time.ok().flatten().unwrap_or(-1)
+        let time = self.store_time_from(&queue, queue.min_offset())?;
+        Ok(time.unwrap_or(-1))
     }
 
     /// Store timestamp of the log's first record, or -1.
-    pub fn earliest_message_time(&self) -> i64 {
-        let time = self.store_time_at_phy(self.min_phy_offset());
-        time.ok().flatten().unwrap_or(-1)
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read now.
+    pub fn earliest_message_time(&self) -> Result<i64, ReadError> {
+        let time = self.store_time_at_phy(self.min_phy_offset())?;
+        Ok(time.unwrap_or(-1))
     }
 
     /// The minimum and the maximum offset of a queue; zeros if it is unknown.

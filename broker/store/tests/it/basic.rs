@@ -376,8 +376,8 @@ fn keys_and_times_find_their_records() {
     );
     assert_eq!(
         (
-            store.earliest_store_time("t", 0),
-            store.earliest_message_time()
+            store.earliest_store_time("t", 0).unwrap(),
+            store.earliest_message_time().unwrap()
         ),
         (10_000, 10_000)
     );

@@ -77,7 +77,7 @@ fn ask(store: &MessageStore) {
             store
                 .offset_by_time(&topic, queue_id, 1, Default::default())
                 .unwrap();
-            store.earliest_store_time(&topic, queue_id);
+            store.earliest_store_time(&topic, queue_id).unwrap();
         }
     }
     for key in 0..20 {

@@ -380,3 +380,17 @@ fn a_search_by_key_reports_a_failed_read() {
     disk.reads_fail.store(false, Ordering::SeqCst);
     assert_eq!(search().unwrap().records.len(), 1);
 }
+
+#[test]
+fn store_times_report_a_failed_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, store) = restarted(dir.path());
+    store.load_queues(["t"]).unwrap();
+    disk.reads_fail.store(true, Ordering::SeqCst);
+    assert!(store.store_time_at("t", 0, 1).is_err());
+    assert!(store.earliest_store_time("t", 0).is_err());
+    assert!(store.earliest_message_time().is_err());
+    disk.reads_fail.store(false, Ordering::SeqCst);
+    assert!(store.store_time_at("t", 0, 1).unwrap().is_some());
+    assert_eq!(store.store_time_at("t", 0, 2).unwrap(), None);
+}
