@@ -374,7 +374,7 @@ impl ConsumeQueueStore {
     pub(crate) fn max_phy_offset(&self) -> Result<u64, StoreError> {
         let mut highest = 0;
         for queue in self.load_all()? {
-            if let Some(unit) = self.unit(&queue, queue.max_offset() - 1) {
+            if let Some(unit) = self.unit(&queue, queue.max_offset() - 1)? {
                 highest = highest.max(unit.end());
             }
         }
@@ -415,7 +415,7 @@ impl ConsumeQueueStore {
         let mut max = queue.max_offset.load(Ordering::Relaxed);
         if offset < max {
             drop(inner);
-            match self.unit(queue, offset) {
+            match self.unit(queue, offset)? {
                 Some(known)
                     if known.phy_offset >= unit.phy_offset
                         && known.is_written()
@@ -482,11 +482,20 @@ impl ConsumeQueueStore {
             .store(queue.max_offset(), Ordering::Relaxed);
     }
 
-    /// Reads one unit from memory or from its file, so it may read from disk.
-    pub(crate) fn unit(&self, queue: &ConsumeQueue, offset: i64) -> Option<CqUnit> {
+    /// Reads one unit from memory or from its file, so it may read from disk. `None` if it is
+    /// missing or damaged.
+    pub(crate) fn unit(
+        &self,
+        queue: &ConsumeQueue,
+        offset: i64,
+    ) -> Result<Option<CqUnit>, StoreError> {
         let mut one = Vec::with_capacity(1);
-        self.units(queue, offset, 1, &mut one).ok()?;
-        one.first().copied()
+        match self.units(queue, offset, 1, &mut one) {
+            Err(e) if e.kind() != io::ErrorKind::InvalidData => {
+                Err(StoreError::io("read", &queue.dir, e))
+            }
+            _ => Ok(one.pop()),
+        }
     }
 
     /// Finds the first unit at or after `offset` that is not a filler, and its offset. Fillers have

@@ -278,7 +278,10 @@ pub(crate) fn recover(
         QueueRecoveryStartPoint::ByCheckpoint => start_by_time(log, checkpoint)?,
     };
     let mut expected = match own {
-        Some(_) => queue_table::read(&config.root.join(QUEUE_TABLE)),
+        Some(_) => {
+            let path = config.root.join(QUEUE_TABLE);
+            queue_table::read(&path).map_err(|e| StoreError::io("read", path, e))?
+        }
         None => queue_table::QueueAndIndexManifest::default(),
     };
     if let Some(index) = index

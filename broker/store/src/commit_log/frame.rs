@@ -691,7 +691,13 @@ fn load(
     end: Option<u64>,
 ) -> Result<(Vec<u32>, usize), StoreError> {
     let limit = end.unwrap_or(u64::MAX).min(base + log.segment_size());
-    let bytes = fs::read(log.dir().join(sidecar_name(base))).unwrap_or_default();
+    let path = log.dir().join(sidecar_name(base));
+    let bytes = fs::read(&path).unwrap_or_else(|error| {
+        if error.kind() != io::ErrorKind::NotFound {
+            tracing::warn!(file = %path.display(), %error, "a table of frames is rebuilt");
+        }
+        Vec::new()
+    });
     let mut offsets: Vec<u32> = bytes
         .chunks_exact(4)
         .map(|b| u32::from_be_bytes([b[0], b[1], b[2], b[3]]))

@@ -357,7 +357,7 @@ impl ConsumeQueueStore {
             self.truncate_queue(&queue, end)?;
             self.sync_next_offset(&queue);
             if end > first {
-                let unit = self.unit(&queue, end - 1).filter(|u| !u.is_filler());
+                let unit = self.unit(&queue, end - 1)?.filter(|u| !u.is_filler());
                 last_phy = last_phy.max(unit.map(|u| u.phy_offset as u64));
             }
         }

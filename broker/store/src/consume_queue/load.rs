@@ -21,7 +21,7 @@ impl ConsumeQueueStore {
         self.recover(&queue)?;
         let key = (topic.to_owned(), queue_id);
         let expected = self.expected_ranges.lock().get(&key).copied();
-        if self.is_head_missing(&queue, expected.as_ref()) {
+        if self.is_head_missing(&queue, expected.as_ref())? {
             self.rebuild_head(&queue)?;
         }
         if expected.is_some_and(|expected| queue.max_offset() < expected.max_offset) {
@@ -173,7 +173,7 @@ impl ConsumeQueueStore {
     /// Rebuilds the end of a damaged queue from the log, starting after its last valid unit.
     pub(super) fn rebuild(&self, queue: &Arc<ConsumeQueue>) -> Result<(), StoreError> {
         let from = self
-            .unit(queue, queue.max_offset() - 1)
+            .unit(queue, queue.max_offset() - 1)?
             .map_or(0, CqUnit::end)
             .max(self.log.min_offset());
         tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max_offset = queue.max_offset(), from, "a damaged consume queue is rebuilt");
@@ -217,7 +217,7 @@ impl ConsumeQueueStore {
         &self,
         queue: &ConsumeQueue,
         expected: Option<&ExpectedQueueOffsetRange>,
-    ) -> bool {
+    ) -> Result<bool, StoreError> {
         let first = {
             let inner = queue.inner.lock();
             inner
@@ -226,12 +226,14 @@ impl ConsumeQueueStore {
                 .map(|base| (base / UNIT as u64) as i64)
         };
         let Some(first) = first.filter(|first| *first > 0 && *first < queue.max_offset()) else {
-            return false;
+            return Ok(false);
         };
-        expected.is_none_or(|expected| expected.first_offset < first)
-            && self.unit(queue, first).is_some_and(|unit| {
-                !unit.is_filler() && unit.phy_offset as u64 > self.log.min_offset()
-            })
+        Ok(
+            expected.is_none_or(|expected| expected.first_offset < first)
+                && self.unit(queue, first)?.is_some_and(|unit| {
+                    !unit.is_filler() && unit.phy_offset as u64 > self.log.min_offset()
+                }),
+        )
     }
 
     /// Rebuilds the units before the queue's first file from the log, if their records still exist.
@@ -243,7 +245,7 @@ impl ConsumeQueueStore {
             .first()
             .map_or(0, |base| base / UNIT as u64) as i64;
         let to = self
-            .unit(queue, first)
+            .unit(queue, first)?
             .map_or(0, |unit| unit.phy_offset as u64);
         // Collect offsets without gaps up to the first existing unit. If the offsets start again,
         // the topic was deleted and created again, so drop the earlier ones.

@@ -30,9 +30,18 @@ pub(crate) struct QueueAndIndexManifest {
     pub(crate) index_files: Vec<u64>,
 }
 
-pub(crate) fn read(path: &Path) -> QueueAndIndexManifest {
-    let bytes = fs::read(path).unwrap_or_default();
-    decode(&bytes).unwrap_or_default()
+/// A table that is missing or damaged expects nothing.
+pub(crate) fn read(path: &Path) -> io::Result<QueueAndIndexManifest> {
+    let bytes = match fs::read(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            return Ok(QueueAndIndexManifest::default());
+        }
+        bytes => bytes?,
+    };
+    Ok(decode(&bytes).unwrap_or_else(|| {
+        tracing::warn!(file = %path.display(), "the table of queues is damaged, and is ignored");
+        QueueAndIndexManifest::default()
+    }))
 }
 
 pub(crate) fn decode(bytes: &[u8]) -> Option<QueueAndIndexManifest> {
@@ -113,10 +122,19 @@ mod tests {
             index_files,
         };
         write(&path, &expected).unwrap();
-        assert_eq!(read(&path), expected);
+        assert_eq!(read(&path).unwrap(), expected);
         let mut bytes = fs::read(&path).unwrap();
         bytes[12] ^= 1;
         fs::write(&path, bytes).unwrap();
-        assert_eq!(read(&path), QueueAndIndexManifest::default());
+        assert_eq!(read(&path).unwrap(), QueueAndIndexManifest::default());
+    }
+
+    #[test]
+    fn a_table_that_cannot_be_read_does_not_count_as_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("queues");
+        assert_eq!(read(&path).unwrap(), QueueAndIndexManifest::default());
+        fs::create_dir(&path).unwrap();
+        assert!(read(&path).is_err());
     }
 }

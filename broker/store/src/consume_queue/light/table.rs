@@ -287,19 +287,18 @@ impl LightQueueIndex {
             return Ok(None);
         }
         let queue = entry.queue_name;
+        // `None` for a unit that has expired or is damaged.
+        let find = |from: (i64, &[u64]), target| match seek(&read, queue, from, target) {
+            Err(e) if e.kind() == io::ErrorKind::InvalidData => Ok(None),
+            found => found.map(Some).map_err(self.journal.error("read")),
+        };
         match entry.change {
             JournalEntryPayload::Unit(unit) => {
-                let previous = (!unit.is_first)
-                    .then(|| {
-                        seek(
-                            &read,
-                            queue,
-                            (unit.queue_offset, &unit.links),
-                            unit.queue_offset - 1,
-                        )
-                        .ok()
-                    })
-                    .flatten();
+                let previous = if unit.is_first {
+                    None
+                } else {
+                    find((unit.queue_offset, &unit.links), unit.queue_offset - 1)?
+                };
                 self.heads.lock().update(queue, |head| {
                     (head.min_offset, head.max_offset) =
                         (head.min_offset.min(unit.queue_offset), unit.queue_offset);
@@ -314,11 +313,10 @@ impl LightQueueIndex {
                 // Retention has not seen this queue since it was replaced.
                 let links = former.all_links();
                 let is_expired = |offset| {
-                    let found = seek(&read, queue, (former.max_offset, &links), offset).ok();
-                    Ok(found.is_none_or(|(order, _)| order.position() < log_min))
+                    let found = find((former.max_offset, &links), offset);
+                    found.map(|found| found.is_none_or(|(order, _)| order.position() < log_min))
                 };
-                let min = partition(former.min_offset, former.max_offset, is_expired);
-                former.min_offset = min.map_err(self.journal.error("read"))?;
+                former.min_offset = partition(former.min_offset, former.max_offset, is_expired)?;
                 self.heads.lock().update(queue, |head| *head = former);
             }
             JournalEntryPayload::Progress | JournalEntryPayload::TableEnd(_) => {}
