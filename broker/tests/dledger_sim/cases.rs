@@ -1,6 +1,6 @@
 //! Known faults of Raft libraries, and our own guarantees, each as a named test.
 
-use broker_raft::entry::{RaftEntryLog, RaftMemberRecoveryState, RaftMembershipChange};
+use broker_raft::entry::{HardState, RaftEntryLog, RaftMemberRecoveryState, RaftMembershipChange};
 use broker_raft::member::{RaftRequestError, RaftRole};
 
 use crate::world::{SimConfig, Simulation};
@@ -297,6 +297,38 @@ fn a_follower_behind_the_logs_beginning_begins_there() {
     world.start(late);
     world.heal();
     assert_eq!(world.nodes[&late].disk.borrow().base, base);
+}
+
+#[test]
+fn a_follower_that_begins_anew_reports_the_cut_of_entries_that_it_cannot_read() {
+    let (mut world, leader) = group(3, true);
+    let late = others(&world, leader)[0];
+    world.kill(late);
+    world.fill_segments(leader, 6);
+    world.compact(leader);
+    let base = world.nodes[&leader].disk.borrow().base;
+    let cuts = world.count.cuts;
+    world.start(late);
+    let first = world.nodes[&late].disk.borrow().base.index + 1;
+    world.nodes[&late].disk.borrow_mut().unreadable = Some(first);
+    assert!(
+        world.until(10_000, |w| w.nodes[&late].disk.borrow().base.index
+            >= base.index)
+    );
+    assert_eq!(world.count.cuts, cuts + 1);
+}
+
+#[test]
+#[should_panic(expected = "the last committed entry cannot be read")]
+fn a_member_does_not_start_if_it_cannot_read_its_last_committed_entry() {
+    let (mut world, leader) = group(3, true);
+    world.kill(leader);
+    let mut disk = world.nodes[&leader].disk.borrow_mut();
+    let mut state = HardState::decode(disk.state.as_ref().unwrap()).unwrap();
+    state.commit = disk.base.index + 1;
+    (disk.state, disk.unreadable) = (Some(state.encode()), Some(state.commit));
+    drop(disk);
+    world.start(leader);
 }
 
 #[test]

@@ -35,6 +35,8 @@ pub(crate) struct SimDisk {
     pub(crate) full: bool,
     /// Every operation fails from now on.
     pub(crate) broken: bool,
+    /// The index of an entry whose descriptor cannot be read.
+    pub(crate) unreadable: Option<u64>,
     /// Number of calls since the last check, to find calls that are made too often.
     pub(crate) looked: std::cell::Cell<u64>,
     /// For each index the hash of everything up to it, also before `base`, to compare whole logs.
@@ -201,7 +203,7 @@ impl RaftEntryLog for SimLog {
         let disk = self.0.borrow();
         disk.looked.set(disk.looked.get() + 1);
         disk.frame(index)
-            .filter(|_| index <= disk.adopted)
+            .filter(|_| index <= disk.adopted && disk.unreadable != Some(index))
             .map(|(d, _)| *d)
     }
 

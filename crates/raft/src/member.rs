@@ -376,7 +376,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         };
         let knows_log_base =
             hard.recovery_state != RaftMemberRecoveryState::Empty || log.last_index() > 0;
-        let reported_commit = watermark(&log, hard.commit);
+        let reported_commit = watermark(&log, hard.commit).ok_or(RaftMemberError::State(
+            "the last committed entry cannot be read",
+        ))?;
         let (saved_commit, term) = (hard.commit, hard.term);
         gate.close(RaftProposalRejection::NotLeader);
         let storage = RaftStorage::new(log, hard)?;
@@ -873,14 +875,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.out.role = Some(role);
         }
         let committed = self.raw.raft.raft_log.committed;
-        if committed > self.reported_commit.index {
-            let now = watermark(self.log(), committed);
-            if now.index == committed {
-                debug_assert!(now.end_phy_offset >= self.reported_commit.end_phy_offset);
-                self.reported_commit = now;
-                self.out.commit = Some(now);
-                self.gate.committed(now.end_phy_offset);
-            }
+        // If the entry cannot be read, the next call tries again.
+        if committed > self.reported_commit.index
+            && let Some(now) = watermark(self.log(), committed)
+        {
+            debug_assert!(now.end_phy_offset >= self.reported_commit.end_phy_offset);
+            self.reported_commit = now;
+            self.out.commit = Some(now);
+            self.gate.committed(now.end_phy_offset);
         }
     }
 }

@@ -173,18 +173,18 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 }
 
-/// Where the committed part of the log ends.
-pub(super) fn watermark(log: &impl RaftEntryLog, committed: u64) -> RaftCommitWatermark {
-    let base = log.base();
-    let position = if committed <= base.index {
-        Some(base.phy_offset)
-    } else {
-        log.entry(committed).map(|d| d.end())
+/// Where the committed part of the log ends; `None` if its last entry cannot be read.
+pub(super) fn watermark(log: &impl RaftEntryLog, committed: u64) -> Option<RaftCommitWatermark> {
+    let at_base = || {
+        let base = log.base();
+        (committed <= base.index).then_some(base.phy_offset)
     };
-    position.map_or(RaftCommitWatermark::default(), |end_phy_offset| {
-        RaftCommitWatermark {
-            index: committed,
-            end_phy_offset,
-        }
+    let end_phy_offset = at_base()
+        .or_else(|| log.entry(committed).map(|d| d.end()))
+        // Retention may have just deleted the entry.
+        .or_else(at_base)?;
+    Some(RaftCommitWatermark {
+        index: committed,
+        end_phy_offset,
     })
 }

@@ -204,10 +204,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             record.1 = 0;
         }
         let store = self.raw.mut_store();
-        let cut = store
-            .log
-            .entry(store.log.base().index + 1)
-            .map(|d| d.phy_offset);
+        // All entries go, so none of them has to be readable.
+        let base = store.log.base();
+        let cut = (store.log.last_index() > base.index).then_some(base.phy_offset);
         // The configuration is durable before the log begins there. Otherwise a crash in between
         // would leave the log with a configuration from long before.
         store
