@@ -86,6 +86,7 @@ async fn delivery_progress_is_saved_although_the_newest_delivery_is_never_on_dis
     };
     let timer_is_saved = || {
         store::synced_timer_progress(&store::timer_dir(&root).join("synced"))
+            .unwrap()
             .and_then(|bytes| TimerProgress::decode(&bytes))
             .is_some_and(|progress| progress.read_time_ms > 0 && progress.queue_offset > 0)
     };

@@ -461,7 +461,10 @@ fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), B
             let path = path.join(name);
             // The newest progress may count messages as delivered that are not on disk yet.
             let synced = match name.as_str() {
-                "newest" => store::synced_timer_progress(&path.with_file_name("synced")),
+                "newest" => {
+                    let file = path.with_file_name("synced");
+                    store::synced_timer_progress(&file).map_err(BackupError::io("read", &file))?
+                }
                 _ => None,
             };
             if let Some(bytes) = read(&path)?.map(|bytes| synced.unwrap_or(bytes)) {

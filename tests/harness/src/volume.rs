@@ -221,7 +221,7 @@ impl Volume {
                     fs::copy(from.join(&name), to.join(&name)).unwrap();
                 }
             }
-            if let Some(progress) = store::synced_timer_progress(&from.join("synced")) {
+            if let Some(progress) = store::synced_timer_progress(&from.join("synced")).unwrap() {
                 fs::write(to.join("newest"), progress).unwrap();
             }
         }

@@ -154,9 +154,12 @@ const NEWEST_LEN: usize = TimerProgress::LEN + TimerCheckpoint::LEN;
 
 /// The content for the file `newest` of a copy of the store: the progress that is in the file
 /// `synced`, if there is any. Its delivered messages are on disk.
-pub fn synced_timer_progress(synced: &Path) -> Option<Vec<u8>> {
-    let bytes = DoubleBufferedFile::read(synced).ok()??;
-    (bytes.len() == NEWEST_LEN).then_some(bytes)
+///
+/// # Errors
+///
+/// If the file cannot be read or is damaged.
+pub fn synced_timer_progress(synced: &Path) -> io::Result<Option<Vec<u8>>> {
+    Ok(DoubleBufferedFile::read(synced)?.filter(|bytes| bytes.len() == NEWEST_LEN))
 }
 
 /// The progress in two files: `newest` is used after `kill -9`, `synced` after a power cut.

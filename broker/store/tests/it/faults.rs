@@ -394,3 +394,12 @@ fn store_times_report_a_failed_read() {
     assert!(store.store_time_at("t", 0, 1).unwrap().is_some());
     assert_eq!(store.store_time_at("t", 0, 2).unwrap(), None);
 }
+
+#[test]
+fn a_timer_progress_that_cannot_be_read_does_not_count_as_missing() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("synced");
+    assert_eq!(store::synced_timer_progress(&path).unwrap(), None);
+    std::fs::create_dir(&path).unwrap();
+    assert!(store::synced_timer_progress(&path).is_err());
+}
