@@ -46,6 +46,32 @@ async fn refusal(client: &TestClient, request: RemotingCommand) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_request_for_statistics_does_not_count_as_zero() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("plain_acl.yml"), ACCOUNTS).unwrap();
+    let credentials = r#"{"accessKey":"administrator","secretKey":"secret-2"}"#;
+    let broker = start_broker(BrokerConfig {
+        acl_enable: true,
+        acl_config_path: directory.path().to_string_lossy().into_owned(),
+        inner_client_authentication_credentials: Redacted(credentials.to_owned()),
+        ..small_config(&directory.path().join("store"))
+    })
+    .await;
+    let stats = async |user: &str, secret: &str| {
+        let TestClient { client, address } = client(&broker, user, secret);
+        let admin = harness::admin_client_on(client, "");
+        admin.broker_stats(&address, "TOPIC_PUT_NUMS", "idle").await
+    };
+    let idle = stats("administrator", "secret-2").await.unwrap();
+    assert_eq!(idle.stats_day.sum, 0);
+    for (user, secret) in [("somebody", "secret-1"), ("administrator", "wrong")] {
+        let refused = stats(user, secret).await.unwrap_err();
+        assert_eq!(refused.code(), Some(response_code::SYSTEM_ERROR));
+    }
+    broker.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn accounts_decide_who_may_do_what_and_can_be_changed() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("plain_acl.yml");

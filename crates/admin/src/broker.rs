@@ -131,7 +131,8 @@ impl AdminClient {
     /// One counter, such as `TOPIC_PUT_NUMS` of a topic, by minute, hour and day.
     ///
     /// It is zero if the broker has counted nothing under this key, which Apache's
-    /// `AdminBrokerProcessor.ViewBrokerStatsData` reports as `SYSTEM_ERROR`.
+    /// `AdminBrokerProcessor.ViewBrokerStatsData` reports as `SYSTEM_ERROR`. So are the refusals of
+    /// `plain_acl.yml`, which a second request tells apart.
     pub async fn broker_stats(
         &self,
         broker: &str,
@@ -145,7 +146,14 @@ impl AdminClient {
         let request = request(request_code::VIEW_BROKER_STATS_DATA, &header);
         match self.json(broker, request).await {
             Err(error) if error.code() == Some(response_code::SYSTEM_ERROR) => {
-                Ok(BrokerStatsData::default())
+                // This one needs the same permission, and fails for no other reason.
+                let probe = RemotingCommand::request(request_code::GET_COLD_DATA_FLOW_CTR_INFO);
+                match self.call(broker, probe).await {
+                    Err(second) if second.code() == error.code() => Err(error),
+                    Err(second) if second.code().is_none() => Err(second),
+                    // Apache's 4.9 responds that it does not know the request.
+                    _ => Ok(BrokerStatsData::default()),
+                }
             }
             response => response,
         }
