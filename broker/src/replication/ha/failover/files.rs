@@ -1,6 +1,7 @@
 //! The files of a member: upstream's `epochFileCheckpoint` and `brokerIdentity`, our own
 //! `memberState`, and the bytes that were cut off its log.
 
+use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::ops::Range;
@@ -113,7 +114,9 @@ impl ReplicaStateFiles {
         if own.as_ref().is_ok_and(|epochs| epochs.highest() > 0) {
             return own;
         }
-        let backup = read(&self.epochs_backup(), EpochList::decode).ok();
+        // A crash can leave half a backup, but one whose read fails may have all epochs.
+        let decode = |text: &str| Ok::<_, Infallible>(EpochList::decode(text).ok());
+        let backup = read(&self.epochs_backup(), decode)?;
         backup.filter(|epochs| epochs.highest() > 0).map_or(own, Ok)
     }
 
@@ -234,4 +237,24 @@ pub(super) fn keep_truncated(
         file.write_all(&bytes)?;
     }
     file.sync_all().map(|()| path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_of_the_epochs_that_cannot_be_read_does_not_count_as_empty() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = ReplicaStateFiles {
+            identity_path: PathBuf::new(),
+            epochs_path: directory.path().join("epochs"),
+            state_path: PathBuf::new(),
+            identity_prefix: String::new(),
+            saved: PersistedReplicaMetadata::default(),
+        };
+        assert_eq!(files.read_epochs().unwrap().highest(), 0);
+        fs::create_dir(files.epochs_backup()).unwrap();
+        assert!(files.read_epochs().is_err());
+    }
 }
