@@ -266,3 +266,18 @@ async fn configuration_and_permissions_are_administered() {
     );
     rig.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_look_up_names_the_broker_of_an_offset_id_that_does_not_respond() {
+    let rig = TestCluster::start().await;
+    let mut route = eventually("a route", async || {
+        rig.admin.topic_route("TBW102").await.unwrap()
+    })
+    .await;
+    let addresses = &mut route.broker_datas[0].broker_addrs;
+    addresses.insert(1, "127.0.0.1:1".to_owned());
+    let id = "7F000001000000010000000000000000";
+    let found = rig.admin.look_up(&route, "TBW102", id, 9, |_, _| ()).await;
+    assert_eq!(found.missing.unreachable(), ["broker-a"]);
+    rig.stop().await;
+}

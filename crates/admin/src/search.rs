@@ -393,7 +393,11 @@ impl AdminClient {
                 )
                 .await?,
             );
-            found.extend(self.by_offset_id(&only, topic, id).await.ok().flatten());
+            match self.by_offset_id(&only, topic, id).await {
+                // A broker that has no message at this position responds with an error.
+                Err(error) if error.code().is_some() => {}
+                message => found.extend(message?),
+            }
             Ok::<_, AdminError>(found)
         }))
         .await;
