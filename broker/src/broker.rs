@@ -801,7 +801,7 @@ fn start_config_writer(store: &MessageStore) -> Result<ConfigFileWriter, BrokerS
 fn load_state_log(
     state: &BrokerState,
     unlogged: Arc<UnloggedMetadataChanges>,
-) -> Result<(), StateRecordError> {
+) -> Result<(), BrokerStartError> {
     let (schedule, timers) = (
         Arc::downgrade(&state.schedule),
         Arc::downgrade(&state.timers),
@@ -826,7 +826,7 @@ fn load_state_log(
     let is_foreign = |name| config_file::is_foreign(&settings.store_root.join("config").join(name));
     // Apache's broker cannot have run on a Raft log, and one member's file must not overrule it.
     if settings.dledger.is_none()
-        && (is_foreign("topics.json") || is_foreign("subscriptionGroup.json"))
+        && (is_foreign("topics.json")? || is_foreign("subscriptionGroup.json")?)
     {
         // These tables are newer than the log. The other files may be older than it.
         catch_up()?;

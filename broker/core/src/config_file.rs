@@ -75,20 +75,8 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ConfigFileErr
 fn read_one<T: DeserializeOwned>(
     path: &Path,
 ) -> Result<Option<Result<T, json::JsonError>>, ConfigFileError> {
-    let text = match fs::read(path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => {
-            return Err(ConfigFileError::Read {
-                path: path.to_owned(),
-                source,
-            });
-        }
-    };
-    if text.trim_ascii().is_empty() {
-        return Ok(None);
-    }
-    Ok(Some(json::from_slice(&text)))
+    let text = if_exists(path, fs::read(path))?.filter(|text| !text.trim_ascii().is_empty());
+    Ok(text.map(|text| json::from_slice(&text)))
 }
 
 /// Adds a checksum of the text as the first field of its object. Apache's broker ignores the field,
@@ -101,15 +89,32 @@ pub fn with_checksum(object: &str) -> String {
 
 /// Whether another program or a person has written this file: it is valid JSON, but not as
 /// [`with_checksum`] made it.
-pub fn is_foreign(path: &Path) -> bool {
-    let Ok(text) = fs::read_to_string(path) else {
-        return false;
+///
+/// # Errors
+///
+/// If the file exists but cannot be read.
+pub fn is_foreign(path: &Path) -> Result<bool, ConfigFileError> {
+    let Some(text) = if_exists(path, fs::read(path))? else {
+        return Ok(false);
     };
+    let text = String::from_utf8_lossy(&text);
     let is_own = text
         .strip_prefix(CHECKSUM_PREFIX)
         .and_then(|rest| rest.split_once(','))
         .is_some_and(|(sum, fields)| sum.parse() == Ok(crc32fast::hash(fields.as_bytes())));
-    !is_own && json::from_slice::<IgnoredAny>(text.as_bytes()).is_ok()
+    Ok(!is_own && json::from_slice::<IgnoredAny>(text.as_bytes()).is_ok())
+}
+
+/// The result of a read of `path`; `None` if there is no such file.
+pub(crate) fn if_exists<T>(path: &Path, read: io::Result<T>) -> Result<Option<T>, ConfigFileError> {
+    match read {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(ConfigFileError::Read {
+            path: path.to_owned(),
+            source,
+        }),
+    }
 }
 
 /// Replaces the content of `path` durably, and keeps the old content as `.bak`.

@@ -163,11 +163,10 @@ impl ConsumerOffsetManager {
             (plain, split)
         };
         let written = |path: &Path| {
-            std::fs::metadata(path)
-                .and_then(|data| data.modified())
-                .ok()
+            let time = std::fs::metadata(path).and_then(|data| data.modified());
+            config_file::if_exists(path, time)
         };
-        let source = if written(&other) > written(&path) {
+        let source = if written(&other)? > written(&path)? {
             &other
         } else {
             &path
@@ -185,10 +184,11 @@ impl ConsumerOffsetManager {
         clock: Arc<dyn Clock>,
     ) -> Result<Self, config_file::ConfigFileError> {
         let wrapper: Option<ConsumerOffsetSerializeWrapper> = config_file::read(source)?;
+        let is_foreign = config_file::is_foreign(source)?;
         let state_log_offset = wrapper
             .as_ref()
             .map_or(Some(0), |file| file.state_log)
-            .filter(|_| !config_file::is_foreign(source));
+            .filter(|_| !is_foreign);
         let manager = Self {
             unlogged_group_topics: Mutex::default(),
             state_log_offset: Mutex::new(state_log_offset),

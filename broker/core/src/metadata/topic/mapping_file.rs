@@ -34,7 +34,7 @@ pub(super) fn take_over(
 ) -> Result<(), ConfigFileError> {
     let file: Option<TopicQueueMappingFile> = config_file::read(&path(topics_file))?;
     let mut mappings = file.unwrap_or_default().topic_queue_mapping_info_map;
-    if !mappings.is_empty() && config_file::is_foreign(topics_file) {
+    if !mappings.is_empty() && config_file::is_foreign(topics_file)? {
         for topic in topics.iter_mut().filter(|t| t.mapping_detail.is_none()) {
             topic.mapping_detail = mappings.remove(&topic.topic_name).map(Box::new);
         }
