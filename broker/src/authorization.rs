@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::access::plain::PlainAcl;
+use broker_core::access::plain::PlainAclManager;
 use broker_core::access::{
-    AccessDenied, AclActionSet, AclDenialCounters, AclResource, AclResourceType,
+    AclAccessDenied, AclActionSet, AclDenialCounters, AclResourceType, RequestedAclResource,
     RequiredAclPermissions, quoted,
 };
 use broker_core::client::ClientChannelInfo;
@@ -68,54 +68,61 @@ const LINES_PER_SECOND: u32 = 100;
 #[derive(Clone)]
 pub(crate) struct Authorizer {
     /// The accounts of `plain_acl.yml`. Without them the users of 5.3 count.
-    accounts: Option<Arc<PlainAcl>>,
+    plain_acl: Option<Arc<PlainAclManager>>,
     metadata: Arc<BrokerMetadata>,
-    cluster: Arc<str>,
+    cluster_name: Arc<str>,
 }
 
 impl Authorizer {
     /// What is configured; `None` if everybody may send everything.
     pub(crate) fn of(broker: &BrokerState) -> Option<Self> {
-        let is_on = broker.node.acl.is_some() || broker.node.settings.raw.authentication_enabled;
+        let is_on =
+            broker.node.acl.is_some() || broker.node.settings.raw_config.authentication_enabled;
         is_on.then(|| Self::new(broker))
     }
 
     /// For a broker that has users and an account of its own, but refuses nothing yet.
     pub(crate) fn while_permissive(broker: &BrokerState) -> Option<Self> {
         let is_permissive =
-            broker.node.settings.credentials.is_some() && Self::of(broker).is_none();
+            broker.node.settings.inner_client_credentials.is_some() && Self::of(broker).is_none();
         is_permissive.then(|| Self::new(broker))
     }
 
     fn new(broker: &BrokerState) -> Self {
         Self {
-            accounts: broker.node.acl.clone(),
+            plain_acl: broker.node.acl.clone(),
             metadata: Arc::new(broker.metadata.clone()),
-            cluster: broker.node.settings.raw.broker_cluster_name.as_str().into(),
+            cluster_name: broker
+                .node
+                .settings
+                .raw_config
+                .broker_cluster_name
+                .as_str()
+                .into(),
         }
     }
 
     /// Whether the accounts of `plain_acl.yml` decide.
     pub(crate) fn is_plain(&self) -> bool {
-        self.accounts.is_some()
+        self.plain_acl.is_some()
     }
 
     /// The name of the resource that stands for the broker itself.
     pub(crate) fn cluster(&self) -> &str {
-        &self.cluster
+        &self.cluster_name
     }
 
     /// The numbers of refused requests.
     pub(crate) fn denials(&self) -> &AclDenialCounters {
-        match &self.accounts {
-            Some(acl) => &acl.refusals,
-            None => &self.metadata.users.refusals,
+        match &self.plain_acl {
+            Some(acl) => &acl.denial_counters,
+            None => &self.metadata.users.denial_counters,
         }
     }
 
     /// Differs from that of all accounts that were in force before.
     fn generation(&self) -> u64 {
-        match &self.accounts {
+        match &self.plain_acl {
             Some(acl) => acl.accounts().generation(),
             None => self.metadata.users.generation(),
         }
@@ -129,9 +136,9 @@ impl Authorizer {
         user: Option<&str>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
         wanted: impl FnOnce() -> RequiredAclPermissions<'a>,
-    ) -> Result<(), AccessDenied> {
+    ) -> Result<(), AclAccessDenied> {
         let wanted = || self.resolve(request, wanted());
-        match &self.accounts {
+        match &self.plain_acl {
             Some(acl) => acl.accounts().authorize(from, user, is_signed, wanted),
             None => self
                 .metadata
@@ -152,7 +159,7 @@ impl Authorizer {
         let mut asking: Option<Cow<'a, str>> = None;
         // Backwards, because a request names a group after its topics.
         for named in std::mem::take(&mut wanted.resources).into_iter().rev() {
-            let owned = |kind, name: &str| AclResource {
+            let owned = |kind, name: &str| RequestedAclResource {
                 kind,
                 name: Cow::Owned(name.to_owned()),
                 // Who may consume may also send to the retry topic.
@@ -202,7 +209,7 @@ impl Authorizer {
             request,
             request_code::SEND_REPLY_MESSAGE | request_code::SEND_REPLY_MESSAGE_V2
         ) && self.is_plain()
-            && topic.strip_suffix("_REPLY_TOPIC") == Some(&*self.cluster)
+            && topic.strip_suffix("_REPLY_TOPIC") == Some(&*self.cluster_name)
     }
 
     /// Checks who sends a request with this code (0 for a gRPC call). `is_signed` checks its
@@ -214,11 +221,11 @@ impl Authorizer {
     pub(crate) fn authenticate(
         &self,
         request: i32,
-        caller: UnverifiedCaller<'_>,
+        caller: UnauthenticatedCaller<'_>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
         previous: Option<&Principal>,
     ) -> Result<Principal, RequestError> {
-        let UnverifiedCaller {
+        let UnauthenticatedCaller {
             protocol,
             address,
             user,
@@ -264,7 +271,7 @@ impl Authorizer {
             user: user.map(Arc::from),
             last_permitted: Mutex::default(),
             quota: self.quota_of(user),
-            quota_generation: AtomicU64::new(0),
+            quota_checked_acl_generation: AtomicU64::new(0),
         };
         Principal {
             address,
@@ -281,10 +288,10 @@ impl Authorizer {
     #[cold]
     fn refuse(
         &self,
-        caller: UnverifiedCaller<'_>,
+        caller: UnauthenticatedCaller<'_>,
         request: i32,
         named: &str,
-        denied: AccessDenied,
+        denied: AclAccessDenied,
     ) -> RequestError {
         self.denials().count(&denied);
         let code = match (self.is_plain(), caller.protocol) {
@@ -308,7 +315,7 @@ impl Authorizer {
 }
 
 /// Whether this is the permission to read a topic with the messages or the state of other topics.
-fn reads_shared_topic(resource: &AclResource<'_>) -> bool {
+fn reads_shared_topic(resource: &RequestedAclResource<'_>) -> bool {
     let name = &*resource.name;
     resource.kind == AclResourceType::Topic
         && resource.actions.intersects(AclActionSet::SUB)
@@ -328,7 +335,7 @@ pub(crate) enum ClientProtocol {
 
 /// Who a request says that it comes from.
 #[derive(Clone, Copy)]
-pub(crate) struct UnverifiedCaller<'a> {
+pub(crate) struct UnauthenticatedCaller<'a> {
     pub(crate) protocol: ClientProtocol,
     pub(crate) address: SocketAddr,
     pub(crate) user: Option<&'a str>,
@@ -348,16 +355,16 @@ struct AuthenticatedIdentity {
     /// `None` if a whitelist has exempted the request from authentication.
     user: Option<Arc<str>>,
     /// Spares the search in the user's policies when a producer sends to one topic.
-    last_permitted: Mutex<Option<CachedPermission>>,
+    last_permitted: Mutex<Option<LastGrantedAclPermission>>,
     quota: Option<Arc<QuotaLimiter>>,
     /// The last [`Authorizer::generation`] in which the user is known to have this quota.
-    quota_generation: AtomicU64,
+    quota_checked_acl_generation: AtomicU64,
 }
 
-struct CachedPermission {
+struct LastGrantedAclPermission {
     /// [`Authorizer::generation`] and the request's code.
-    generation_and_code: (u64, i32),
-    resource: AclResource<'static>,
+    acl_generation_and_request_code: (u64, i32),
+    resource: RequestedAclResource<'static>,
 }
 
 /// A decoded request that says which permissions it needs.
@@ -370,7 +377,7 @@ pub(crate) trait AccessControlledRequest {
 }
 
 /// The resources of one request.
-pub(crate) type AclResources<'a> = SmallVec<[AclResource<'a>; 2]>;
+pub(crate) type AclResources<'a> = SmallVec<[RequestedAclResource<'a>; 2]>;
 
 /// A request that its principal may send. Only [`Principal::authorize`] makes one, and it cannot be
 /// changed afterwards.
@@ -433,13 +440,17 @@ impl Principal {
             return true;
         };
         let generation = identity.authorizer.generation();
-        if identity.quota_generation.load(Ordering::Relaxed) != generation {
+        if identity
+            .quota_checked_acl_generation
+            .load(Ordering::Relaxed)
+            != generation
+        {
             let current = identity.authorizer.quota_of(self.user());
             if current.as_ref().map(Arc::as_ptr) != self.quota().map(Arc::as_ptr) {
                 return false;
             }
             identity
-                .quota_generation
+                .quota_checked_acl_generation
                 .store(generation, Ordering::Relaxed);
         }
         true
@@ -466,11 +477,11 @@ impl Principal {
         &self,
         identity: &AuthenticatedIdentity,
         code: i32,
-        resources: &[AclResource<'_>],
+        resources: &[RequestedAclResource<'_>],
     ) -> Result<(), RequestError> {
         let named = || names_of(resources);
         // Who owns a group's name or a retry topic changes without a new generation.
-        let is_stable = |one: &AclResource<'_>| {
+        let is_stable = |one: &RequestedAclResource<'_>| {
             one.kind == AclResourceType::Topic && !one.name.starts_with(RETRY_GROUP_TOPIC_PREFIX)
         };
         let only = match resources {
@@ -480,17 +491,17 @@ impl Principal {
         };
         let generation_and_code = (identity.authorizer.generation(), code);
         let mut last = identity.last_permitted.lock();
-        let is_same = |last: &CachedPermission| {
-            last.generation_and_code == generation_and_code && last.resource == *only
+        let is_same = |last: &LastGrantedAclPermission| {
+            last.acl_generation_and_request_code == generation_and_code && last.resource == *only
         };
         if !last.as_ref().is_some_and(is_same) {
             self.check(code, || wanting(resources), named)?;
-            let resource = AclResource {
+            let resource = RequestedAclResource {
                 name: Cow::Owned(only.name.to_string()),
                 ..*only
             };
-            *last = Some(CachedPermission {
-                generation_and_code,
+            *last = Some(LastGrantedAclPermission {
+                acl_generation_and_request_code: generation_and_code,
                 resource,
             });
         }
@@ -517,9 +528,9 @@ impl Principal {
         identity: &AuthenticatedIdentity,
         code: i32,
         named: &str,
-        denied: AccessDenied,
+        denied: AclAccessDenied,
     ) -> RequestError {
-        let caller = UnverifiedCaller {
+        let caller = UnauthenticatedCaller {
             protocol: identity.protocol,
             address: self.address,
             user: self.user(),
@@ -528,7 +539,7 @@ impl Principal {
     }
 
     /// Whether a request with this code could use the resource. No refusal is counted.
-    pub(crate) fn may(&self, code: i32, resource: AclResource<'_>) -> bool {
+    pub(crate) fn may(&self, code: i32, resource: RequestedAclResource<'_>) -> bool {
         let resources = [resource];
         self.decide(code, || wanting(&resources)).is_ok()
     }
@@ -537,7 +548,7 @@ impl Principal {
         &self,
         code: i32,
         wanted: impl FnOnce() -> RequiredAclPermissions<'a>,
-    ) -> Result<(), AccessDenied> {
+    ) -> Result<(), AclAccessDenied> {
         let Some(identity) = &self.identity else {
             return Ok(());
         };
@@ -552,12 +563,16 @@ impl Principal {
     pub(crate) fn check_stored(
         &self,
         code: i32,
-        topic: AclResource<'_>,
+        topic: RequestedAclResource<'_>,
     ) -> Result<(), RequestError> {
         self.check_hidden(code, &[topic])
     }
 
-    fn check_hidden(&self, code: i32, resources: &[AclResource<'_>]) -> Result<(), RequestError> {
+    fn check_hidden(
+        &self,
+        code: i32,
+        resources: &[RequestedAclResource<'_>],
+    ) -> Result<(), RequestError> {
         self.check(code, || wanting(resources), || names_of(resources))
             .map_err(|refusal| RequestError {
                 remark: "no permission for the topic of this message".to_owned(),
@@ -654,7 +669,7 @@ pub(crate) fn name_client(
 }
 
 /// A request that needs these resources and nothing else.
-pub(crate) fn wanting<'a>(resources: &[AclResource<'a>]) -> RequiredAclPermissions<'a> {
+pub(crate) fn wanting<'a>(resources: &[RequestedAclResource<'a>]) -> RequiredAclPermissions<'a> {
     RequiredAclPermissions {
         resources: resources.into(),
         ..RequiredAclPermissions::default()
@@ -662,7 +677,7 @@ pub(crate) fn wanting<'a>(resources: &[AclResource<'a>]) -> RequiredAclPermissio
 }
 
 /// The first names of a refused request, for the audit log.
-pub(crate) fn names_of(resources: &[AclResource<'_>]) -> String {
+pub(crate) fn names_of(resources: &[RequestedAclResource<'_>]) -> String {
     let first = resources.iter().take(MAX_LOGGED_NAMES);
     first
         .map(|one| quoted(&one.name))
@@ -671,12 +686,12 @@ pub(crate) fn names_of(resources: &[AclResource<'_>]) -> String {
 }
 
 /// What a producer needs for a topic.
-pub(crate) fn published(topic: &str) -> AclResource<'_> {
+pub(crate) fn published(topic: &str) -> RequestedAclResource<'_> {
     resource(AclResourceType::Topic, topic.into(), AclActionSet::PUB)
 }
 
 /// What a consumer needs for its group.
-pub(crate) fn joined(group: &str) -> AclResource<'_> {
+pub(crate) fn joined(group: &str) -> RequestedAclResource<'_> {
     resource(AclResourceType::Group, group.into(), AclActionSet::SUB)
 }
 
@@ -691,12 +706,12 @@ pub(crate) fn resource(
     kind: AclResourceType,
     name: Cow<'_, str>,
     actions: AclActionSet,
-) -> AclResource<'_> {
+) -> RequestedAclResource<'_> {
     let name = match lite::parse_queue_name(&name) {
         Some((parent, _)) if kind == AclResourceType::Topic => parent.to_owned().into(),
         _ => name,
     };
-    AclResource {
+    RequestedAclResource {
         kind,
         name,
         actions,
@@ -716,7 +731,7 @@ pub(crate) fn audit(
     user: Option<&str>,
     (what, request): (&str, i32),
     named: &str,
-    decided: &Result<(), AccessDenied>,
+    decided: &Result<(), AclAccessDenied>,
 ) {
     static LINES: Mutex<Option<AclDenialLogThrottle>> = Mutex::new(None);
     let user = user.unwrap_or("-");
@@ -747,14 +762,14 @@ pub(crate) fn audit(
         what,
         code = request,
         on = quoted(named),
-        known_user = !matches!(denied, AccessDenied::Unknown(_) | AccessDenied::Unsigned),
+        known_user = !matches!(denied, AclAccessDenied::Unknown(_) | AclAccessDenied::Unsigned),
         left_out,
         "audit: refused: {denied}"
     );
 }
 
 /// Reads the accounts again when their files change.
-pub(crate) async fn watch_accounts(acl: Arc<PlainAcl>, stop: CancellationToken) {
+pub(crate) async fn watch_accounts(acl: Arc<PlainAclManager>, stop: CancellationToken) {
     loop {
         tokio::select! {
             () = stop.cancelled() => return,

@@ -6,25 +6,25 @@ use std::sync::Arc;
 use broker_core::BrokerState;
 use broker_core::service::{ServiceExecutionMode, ServiceRunner};
 
-use crate::master_services::{MasterServiceSupervisor, MasterServices};
-use crate::replication::acting_master::ActingMaster;
+use crate::master_services::{MasterOnlyServices, MasterServiceSupervisor};
+use crate::replication::acting_master::SlaveActingMasterService;
 use crate::retention::compaction::CompactionService;
 use crate::state_log::StateLogService;
 
 pub(crate) struct BackgroundServices {
     state: Arc<BrokerState>,
-    pub(crate) master: Arc<MasterServices>,
-    pub(crate) supervisor: ServiceRunner,
+    pub(crate) master_only: Arc<MasterOnlyServices>,
+    pub(crate) master_service_supervisor: ServiceRunner,
     acting_master: ServiceRunner,
     pub(crate) compaction: ServiceRunner,
-    pub(crate) timers: ServiceRunner,
+    pub(crate) timer_message_delivery: ServiceRunner,
     state_log: ServiceRunner,
 }
 
 impl BackgroundServices {
     /// A broker whose store has no threads is simulated, and its services have none either.
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
-        let executor = if state.store.config().background_threads {
+        let executor = if state.store.config().spawns_background_threads {
             ServiceExecutionMode::Threads(Arc::clone(&state.node.clock))
         } else {
             ServiceExecutionMode::Manual
@@ -32,11 +32,11 @@ impl BackgroundServices {
         let runner = |name| ServiceRunner::new(name, executor.clone());
         Self {
             state: Arc::clone(state),
-            master: Arc::new(MasterServices::new(state, &executor)),
-            supervisor: runner("supervisor"),
+            master_only: Arc::new(MasterOnlyServices::new(state, &executor)),
+            master_service_supervisor: runner("supervisor"),
             acting_master: runner("acting-master"),
             compaction: runner("compaction"),
-            timers: runner("timers"),
+            timer_message_delivery: runner("timers"),
             state_log: runner("state-log"),
         }
     }
@@ -45,11 +45,11 @@ impl BackgroundServices {
         let state = &self.state;
         self.compaction.start(compaction.service())?;
         if state.timers.settings().enabled {
-            self.timers.start(state.timers.service())?;
+            self.timer_message_delivery.start(state.timers.service())?;
         }
-        self.supervisor
-            .start(MasterServiceSupervisor::new(&self.master))?;
-        if let Some(acting_master) = ActingMaster::of_slave(state, &self.master) {
+        self.master_service_supervisor
+            .start(MasterServiceSupervisor::new(&self.master_only))?;
+        if let Some(acting_master) = SlaveActingMasterService::of_slave(state, &self.master_only) {
             self.acting_master.start(acting_master)?;
         }
         self.state_log.start(StateLogService::new(state))
@@ -59,11 +59,11 @@ impl BackgroundServices {
     /// which then applies everything that has arrived. Blocks.
     pub(crate) fn stop(&self, stop_replication: impl FnOnce()) {
         self.acting_master.stop();
-        self.supervisor.stop();
+        self.master_service_supervisor.stop();
         // The last batch of a former master was confirmed after its services had stopped.
         self.state.schedule.persist();
         self.compaction.stop();
-        self.timers.stop();
+        self.timer_message_delivery.stop();
         stop_replication();
         self.state_log.stop();
     }

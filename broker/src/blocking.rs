@@ -18,7 +18,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     let (state, (sender, result)) = (Arc::clone(broker), tokio::sync::oneshot::channel());
     if !broker
         .pools
-        .blocking
+        .admin_requests
         .run(move || drop(sender.send(work(&state))))
     {
         return Err(busy());

@@ -8,29 +8,29 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use broker_core::access::plain;
-use broker_core::access::plain::PlainAcl;
-use broker_core::access::users::User;
+use broker_core::access::plain::PlainAclManager;
+use broker_core::access::users::AclUser;
 use broker_core::ack::{PendingSendAckTable, SendAckLevel, SendResponseEncoder};
 use broker_core::config_file::ConfigFileWriter;
 use broker_core::delay::delivery::DueMessageDeliverer;
 use broker_core::delay::schedule::{DelayLevels, ScheduleMessageService};
-use broker_core::delay::timers::{PeerTimerProgress, TimerMessageService, TimerSettings};
+use broker_core::delay::timers::{PeerBrokerTimerProgress, TimerMessageService, TimerSettings};
 use broker_core::leadership::Leadership;
 use broker_core::metadata::changes::UnloggedMetadataChanges;
 use broker_core::metadata::offset::ConsumerOffsetManager;
 use broker_core::metadata::request_mode::MessageRequestModeManager;
 use broker_core::metadata::subscription::SubscriptionGroupManager;
 use broker_core::metadata::topic::{STATE_TOPIC, TopicConfigManager};
-use broker_core::metadata::users::UserManager;
+use broker_core::metadata::users::AclUserManager;
 use broker_core::node::registrar::NamesrvRegistrar;
 use broker_core::node::role::ReplicaRole;
 use broker_core::node::settings::BrokerSettings;
 use broker_core::node::stats::BrokerStatsManager;
 use broker_core::node::store_config::store_config;
-use broker_core::node::{BrokerLifecyclePhase, BrokerNode, BrokerNodeParts};
+use broker_core::node::{BrokerLifecyclePhase, BrokerNode, BrokerNodeInitParams};
 use broker_core::state::BrokerMetadata;
 use broker_core::state_log::{
-    StateLog, StateLogMetadataManagers, StateRecordError, UserRecordCipher,
+    AclUserRecordCipher, StateLog, StateLogMetadataManagers, StateLogRecordError,
 };
 use broker_core::{BrokerState, config_file};
 use config::broker::BrokerRole;
@@ -50,7 +50,7 @@ use crate::authorization::{Authorizer, watch_accounts};
 use crate::background::BackgroundServices;
 use crate::context::BrokerContext;
 use crate::http::HealthProbeState;
-use crate::master_services::MasterServices;
+use crate::master_services::MasterOnlyServices;
 use crate::processor::{self, RequestDispatcher};
 use crate::replication::dledger;
 use crate::replication::dledger::service::DLedgerHandle;
@@ -100,7 +100,7 @@ pub enum BrokerStartError {
     ConfigFile(#[from] config_file::ConfigFileError),
     /// The log has state records of a format that this version does not read.
     #[error(transparent)]
-    StateLog(#[from] StateRecordError),
+    StateLog(#[from] StateLogRecordError),
     /// The dledger member cannot start.
     #[error("the member of the dledger group cannot start")]
     Group(#[source] io::Error),
@@ -122,10 +122,10 @@ pub enum BrokerStartError {
 }
 
 /// The accounts in the files of this directory, as users.
-fn migrated_users(directory: &Path) -> Result<Vec<User>, plain::PlainAclError> {
+fn migrated_users(directory: &Path) -> Result<Vec<AclUser>, plain::PlainAclError> {
     let mut users = Vec::new();
     for account in plain::raw_accounts(directory)? {
-        match User::migrated(&account) {
+        match AclUser::migrated(&account) {
             Ok(user) => users.push(user),
             Err(reason) => {
                 let name = &account.access_key;
@@ -150,7 +150,7 @@ fn warn_of_lost_topics(state: &BrokerState) {
 pub struct Broker {
     /// The state that all parts share.
     pub state: Arc<BrokerState>,
-    services: Arc<BrokerContext>,
+    context: Arc<BrokerContext>,
     ha: Arc<HaService>,
     health: Arc<HealthProbeState>,
     stop: CancellationToken,
@@ -185,12 +185,12 @@ impl Broker {
         let tls = settings.tls()?;
         let (acl, migrated) = load_accounts(&settings, &tls)?;
         let listeners = ClientPortListeners::bind(&settings)?;
-        let listen_address = listeners.address;
+        let listen_address = listeners.main_address;
         let replication = ha::HaListener::bind(&settings, listen_address.port())
             .map_err(|(address, source)| BrokerStartError::Bind { address, source })?;
         let health = serve_probes(&settings)?;
 
-        let mut store_config = store_config(&settings, &settings.raw);
+        let mut store_config = store_config(&settings, &settings.raw_config);
         let mut prepared = None;
         if let (Some(group), Some(directory)) = (&settings.dledger, &settings.commit_log_path) {
             let address = SocketAddr::new(settings.bind_address, group.port);
@@ -219,7 +219,7 @@ impl Broker {
                 build(settings, access, clock, store, listen_address, ha_port)
             });
         let built = built.and_then(|(state, registration)| {
-            let failover = ha::FailoverService::prepare(&state)
+            let failover = ha::ControllerModeFailoverService::prepare(&state)
                 .map_err(BrokerStartError::ReplicaStateFiles)?;
             Ok((state, registration, failover))
         });
@@ -233,7 +233,7 @@ impl Broker {
             }
         };
         let broker = Arc::new(Self {
-            services: Arc::new(BrokerContext {
+            context: Arc::new(BrokerContext {
                 state: Arc::clone(&state),
                 dledger: OnceLock::new(),
             }),
@@ -246,11 +246,11 @@ impl Broker {
             state,
         });
         let state = &broker.state;
-        broker.health.attach(&broker.services);
+        broker.health.attach(&broker.context);
         // A slave copies topics from its master, and a dledger member may not know yet that their
         // records are committed.
         if state.node.settings.dledger.is_none()
-            && state.node.settings.raw.broker_role != BrokerRole::Slave
+            && state.node.settings.raw_config.broker_role != BrokerRole::Slave
         {
             warn_of_lost_topics(state);
         }
@@ -273,8 +273,8 @@ impl Broker {
         if let (Some(prepared), Some(group)) = (prepared, state.node.settings.dledger.clone()) {
             let group =
                 DLedgerHandle::start(state, prepared, group).map_err(BrokerStartError::Group)?;
-            let _ = broker.services.dledger.set(group);
-            let (context, stop) = (Arc::clone(&broker.services), broker.stop.clone());
+            let _ = broker.context.dledger.set(group);
+            let (context, stop) = (Arc::clone(&broker.context), broker.stop.clone());
             broker.spawn(async move {
                 if let Some(group) = context.dledger.get() {
                     stop.run_until_cancelled(group.watch_registration(&context.state))
@@ -304,7 +304,7 @@ impl Broker {
         if let Some(acl) = &state.node.acl {
             self.spawn(watch_accounts(Arc::clone(acl), self.stop.clone()));
         }
-        for (listener, is_outside) in listeners.grpc {
+        for (listener, is_outside) in listeners.grpc_with_is_external {
             let (state, stop) = (Arc::clone(state), self.stop.clone());
             self.spawn(gateway::serve(state, listener, is_outside, stop));
         }
@@ -312,13 +312,13 @@ impl Broker {
 
     /// The response of `/readyz`: ready if the broker is registered with a name server and
     /// writable, or else the reason.
-    pub fn ready(&self) -> Result<(), http::ProbeFailure> {
+    pub fn ready(&self) -> Result<(), http::HealthProbeFailure> {
         http::HealthCheck::ready(&*self.health)
     }
 
     /// The services that run while this broker is master.
-    pub fn master_services(&self) -> &MasterServices {
-        &self.background.master
+    pub fn master_services(&self) -> &MasterOnlyServices {
+        &self.background.master_only
     }
 
     /// The response of `/metrics`.
@@ -328,7 +328,7 @@ impl Broker {
 
     /// Creates those of these users that do not exist. Only a master can do this. Another broker
     /// waits until it is master, or until it has the users of the master.
-    fn add_missing_users(&self, users: Vec<User>) {
+    fn add_missing_users(&self, users: Vec<AclUser>) {
         let state = Arc::clone(&self.state);
         let add = move || {
             let manager = &state.metadata.users;
@@ -365,7 +365,7 @@ impl Broker {
     }
 
     fn serve(&self, listener: TcpListener, fast: bool) {
-        let raw = &self.state.node.settings.raw;
+        let raw = &self.state.node.settings.raw_config;
         let (memory, authorizer) = (&self.state.node.memory, Authorizer::of(&self.state));
         let defaults = ServerConfig::default();
         let config = ServerConfig {
@@ -373,20 +373,22 @@ impl Broker {
             idle_timeout: Duration::from_secs(
                 u64::try_from(raw.server_channel_max_idle_time_seconds).unwrap_or(120),
             ),
-            outbox_limit: OUTBOX_LIMIT,
+            outbox_backpressure_bytes: OUTBOX_LIMIT,
             // What the budget has granted never closes a connection.
-            outbox_hard_limit: defaults.outbox_hard_limit.max(2 * memory.responses.limit()),
+            outbox_hard_limit_bytes: defaults
+                .outbox_hard_limit_bytes
+                .max(2 * memory.responses.limit()),
             memory: memory.clone(),
-            authenticates: authorizer.is_some(),
+            requires_authentication: authorizer.is_some(),
             tls: Some(Arc::clone(&self.state.node.tls)),
             proxy_protocol: Some(self.state.node.settings.trusted_proxies.clone()),
             readiness: self.state.node.settings.readiness.clone().filter(|_| !fast),
             ..defaults
         };
         let service = Arc::new(RequestDispatcher {
-            services: Arc::clone(&self.services),
+            broker_context: Arc::clone(&self.context),
             authorizer,
-            vip_channel: fast,
+            is_vip_channel: fast,
         });
         let stop = self.stop.clone();
         self.spawn(async move {
@@ -433,13 +435,15 @@ impl Broker {
                     Duration::from_millis(u64::try_from(config.sync_flush_timeout).unwrap_or(0));
                 if let Some(before) = now.checked_sub(timeout) {
                     broker
-                        .acks
+                        .pending_send_acks
                         .expire(before, broker.reached(SendAckLevel::Replicated));
                 }
                 if let Some(before) = now.checked_sub(MAX_ACK_HOLD) {
                     let confirm = broker.store.watermarks().confirm;
                     let replicated = broker.replicas.replicated_position();
-                    broker.acks.release_held(confirm, replicated, before);
+                    broker
+                        .pending_send_acks
+                        .release_held(confirm, replicated, before);
                 }
                 if broker.node.memory.has_calmed_down() {
                     runtime::task::spawn_blocking(memory::allocator::trim);
@@ -460,8 +464,8 @@ impl Broker {
             return;
         }
         let deadline = Instant::now() + state.node.settings.shutdown_grace_period;
-        if self.services.dledger.get().is_some() {
-            let context = Arc::clone(&self.services);
+        if self.context.dledger.get().is_some() {
+            let context = Arc::clone(&self.context);
             let handed = runtime::task::spawn_blocking(move || {
                 forward::prepare_transfer(&context.state);
                 if let Some(group) = context.dledger.get() {
@@ -479,7 +483,12 @@ impl Broker {
             .await
             .is_err()
         {
-            state.node.registrar.state().grace_period_ended.notify_one();
+            state
+                .node
+                .registrar
+                .state()
+                .shutdown_grace_period_ended
+                .notify_one();
             unregistered.await;
         }
         let drain = state.node.settings.shutdown_drain;
@@ -489,7 +498,7 @@ impl Broker {
         let _ = runtime::task::spawn_blocking(move || state_log.tick()).await;
         ha::drain(state, deadline + drain).await;
         state.node.enter(BrokerLifecyclePhase::Stopped);
-        state.acks.give_up_replicated();
+        state.pending_send_acks.give_up_replicated();
         self.stop.cancel();
         let tasks = std::mem::take(&mut *self.tasks.lock());
         for task in tasks {
@@ -511,7 +520,7 @@ impl Broker {
                 .config_writer
                 .save(config.join("timermetrics"), metrics);
         }
-        if let Some(group) = self.services.dledger.get() {
+        if let Some(group) = self.context.dledger.get() {
             group.stop();
         }
         if self.state.node.config().export_light_queues {
@@ -550,9 +559,9 @@ impl std::fmt::Debug for Broker {
 /// As a start, or if a file cannot be written.
 pub(crate) fn export_metadata(settings: BrokerSettings) -> Result<(), BrokerStartError> {
     let access = (settings.tls()?, None);
-    let address = SocketAddr::new(settings.bind_address, settings.raw.listen_port);
+    let address = SocketAddr::new(settings.bind_address, settings.raw_config.listen_port);
     let clock = Arc::new(SystemClock);
-    let store = MessageStore::open(store_config(&settings, &settings.raw), clock.clone())?;
+    let store = MessageStore::open(store_config(&settings, &settings.raw_config), clock.clone())?;
     let export = || {
         let recorded = ha::ReplicaStateFiles::new(&settings).record_power_loss(&store);
         recorded.map_err(BrokerStartError::ReplicaStateFiles)?;
@@ -640,7 +649,9 @@ fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[DispatchedMessage])
     }
     state.schedule.on_messages_arrived(arrivals);
     state.timers.on_messages_arrived(arrivals);
-    state.lite.arrived(arrivals, &state.suspended_polls);
+    state
+        .lite_subscriptions
+        .arrived(arrivals, &state.suspended_polls);
     let woken = state.suspended_polls.arrived(&state.store, arrivals);
     if woken.len() > MAX_INLINE_WAKEUPS {
         pull::resume_on_blocking_pool(state, woken);
@@ -651,14 +662,15 @@ fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[DispatchedMessage])
 
 fn watermark_moved(state: &Arc<BrokerState>, marks: &CommitLogWatermarks) {
     // If a thread of the store calls this, it should continue to write or flush soon.
-    let elsewhere = !group_commit::is_worker() && state.acks.waiting() > MAX_INLINE_ACKS;
+    let elsewhere =
+        !group_commit::is_worker() && state.pending_send_acks.waiting() > MAX_INLINE_ACKS;
     state.watermark_moved(marks, elsewhere);
 }
 
 /// Creates the shared state from the opened store and the files in `config`.
 pub(crate) fn build(
     settings: BrokerSettings,
-    (tls, acl): (Arc<TlsContext>, Option<Arc<PlainAcl>>),
+    (tls, acl): (Arc<TlsContext>, Option<Arc<PlainAclManager>>),
     clock: Arc<dyn Clock>,
     store: Arc<MessageStore>,
     listen_address: SocketAddr,
@@ -666,11 +678,11 @@ pub(crate) fn build(
 ) -> Result<
     (
         Arc<BrokerState>,
-        broker_core::node::registrar::NamesrvRegistrarReceiver,
+        broker_core::node::registrar::NamesrvRegistrarCommandReceiver,
     ),
     BrokerStartError,
 > {
-    let raw = settings.raw.clone();
+    let raw = settings.raw_config.clone();
     let config_writer = Arc::new(start_config_writer(&store)?);
     let file = |name: &str| -> PathBuf { settings.store_root.join("config").join(name) };
     let stats = Arc::new(BrokerStatsManager::new(&raw.broker_cluster_name));
@@ -691,7 +703,7 @@ pub(crate) fn build(
         Arc::clone(&unlogged),
     )?
     .with_light_queues(raw.enable_lmq);
-    let users = UserManager::load(
+    let users = AclUserManager::load(
         file("users.json"),
         settings.authentication.clone(),
         user_cipher(&settings).is_some(),
@@ -739,14 +751,14 @@ pub(crate) fn build(
             enabled: raw.timer_wheel_enable,
             precision_ms: raw.timer_precision_ms.into(),
             roll_window_slots: raw.timer_roll_window_slot.into(),
-            log_file_size: raw.mapped_file_size_timer_log.unsigned_abs().into(),
+            timer_log_file_bytes: raw.mapped_file_size_timer_log.unsigned_abs().into(),
             rocksdb_enabled: raw.timer_rocksdb_enable,
         },
         Arc::clone(&store),
         Arc::clone(&clock),
         delivery(),
     );
-    let node = BrokerNode::new(BrokerNodeParts {
+    let node = BrokerNode::new(BrokerNodeInitParams {
         settings,
         clock,
         role: ha::initial_role(&raw, &store),
@@ -784,13 +796,13 @@ pub(crate) fn build(
     Ok((Arc::new(state), pending))
 }
 
-fn user_cipher(settings: &BrokerSettings) -> Option<UserRecordCipher> {
-    UserRecordCipher::new(settings.credentials.as_deref()?)
+fn user_cipher(settings: &BrokerSettings) -> Option<AclUserRecordCipher> {
+    AclUserRecordCipher::new(settings.inner_client_credentials.as_deref()?)
 }
 
 /// A broker whose store has no threads is simulated, and has none for its files either.
 fn start_config_writer(store: &MessageStore) -> Result<ConfigFileWriter, BrokerStartError> {
-    if store.config().background_threads {
+    if store.config().spawns_background_threads {
         ConfigFileWriter::start().map_err(BrokerStartError::Thread)
     } else {
         Ok(ConfigFileWriter::without_thread())
@@ -811,12 +823,12 @@ fn load_state_log(
             schedule.apply_logged(&progress.offset_by_level);
         }
         if let (Some(timers), Some(progress)) = (timers.upgrade(), progress.timers) {
-            timers.apply_peer_progress(PeerTimerProgress::logged(progress));
+            timers.apply_peer_progress(PeerBrokerTimerProgress::logged(progress));
         }
     }));
     let (log, tables) = (&state.state_log, &state.metadata);
     let catch_up = || match log.catch_up() {
-        Err(error @ StateRecordError::Damaged) => {
+        Err(error @ StateLogRecordError::Damaged) => {
             tracing::error!(%error, "topics, groups and offsets are read from their files");
             Ok(())
         }
@@ -832,14 +844,17 @@ fn load_state_log(
         catch_up()?;
         log.detach(log.end_offset(), || {});
     }
-    let other_credentials = settings.authentication.other_credentials.as_deref();
+    let other_credentials = settings
+        .authentication
+        .alternate_inner_credentials
+        .as_deref();
     log.include_metadata(StateLogMetadataManagers {
         topics: Arc::clone(&tables.topics),
         groups: Arc::clone(&tables.groups),
         users: Arc::clone(&tables.users),
-        unlogged,
+        changes_pending_state_log: unlogged,
         user_cipher: user_cipher(settings),
-        other_user_cipher: other_credentials.and_then(UserRecordCipher::new),
+        alternate_user_cipher: other_credentials.and_then(AclUserRecordCipher::new),
     });
     catch_up()?;
     if !log.is_attached() {
@@ -856,15 +871,15 @@ fn load_state_log(
 struct ClientPortListeners {
     main: TcpListener,
     /// The local address of `main`.
-    address: SocketAddr,
+    main_address: SocketAddr,
     vip: Option<TcpListener>,
     /// Each with whether it is for clients outside of the brokers' network.
-    grpc: Vec<(TcpListener, bool)>,
+    grpc_with_is_external: Vec<(TcpListener, bool)>,
 }
 
 impl ClientPortListeners {
     fn bind(settings: &BrokerSettings) -> Result<Self, BrokerStartError> {
-        let raw = &settings.raw;
+        let raw = &settings.raw_config;
         let at = |port| SocketAddr::new(settings.bind_address, port);
         let (main, address) = bind(at(raw.listen_port))?;
         let vip = match raw.listen_port {
@@ -884,9 +899,9 @@ impl ClientPortListeners {
         }
         Ok(Self {
             main,
-            address,
+            main_address: address,
             vip,
-            grpc,
+            grpc_with_is_external: grpc,
         })
     }
 }
@@ -895,8 +910,8 @@ impl ClientPortListeners {
 fn load_accounts(
     settings: &BrokerSettings,
     tls: &TlsContext,
-) -> Result<(Option<Arc<PlainAcl>>, Vec<User>), BrokerStartError> {
-    let raw = &settings.raw;
+) -> Result<(Option<Arc<PlainAclManager>>, Vec<AclUser>), BrokerStartError> {
+    let raw = &settings.raw_config;
     if (raw.acl_enable || raw.authentication_enabled) && !tls.is_mutual() {
         tracing::warn!(
             "access control is on, but servers do not verify each other, so it protects little: set tls.enable, tls.client.authServer and tls.server.authPeers (docs/security.md)"
@@ -915,11 +930,11 @@ fn load_accounts(
         );
     }
     let acl = if raw.uses_plain_acl() {
-        Some(Arc::new(PlainAcl::open(&settings.acl_dir())?))
+        Some(Arc::new(PlainAclManager::open(&settings.acl_dir())?))
     } else {
         None
     };
-    let migrated = if settings.raw.migrate_auth_from_v1_enabled {
+    let migrated = if settings.raw_config.migrate_auth_from_v1_enabled {
         migrated_users(&settings.acl_dir())?
     } else {
         Vec::new()
@@ -929,7 +944,7 @@ fn load_accounts(
 
 fn serve_probes(settings: &BrokerSettings) -> Result<Arc<HealthProbeState>, BrokerStartError> {
     let status = Arc::new(HealthProbeState::default());
-    let http = match settings.raw.http_port {
+    let http = match settings.raw_config.http_port {
         0 => None,
         port => {
             let (address, health) = (

@@ -10,9 +10,10 @@ use anyhow::{Context as _, ensure};
 use broker_core::node::settings::BrokerSettings;
 use clap::Parser;
 use config::broker::{
-    BrokerConfig, BrokerConfigWarning, ConfigSource, KEYS, NOT_APPLICABLE, TUNING, UNSUPPORTED_KEYS,
+    BrokerConfig, BrokerConfigWarning, ConfigValueOrigin, KEYS, NOT_APPLICABLE, TUNING,
+    UNSUPPORTED_KEYS,
 };
-use config::jvm_args::{self, LauncherArgs};
+use config::jvm_args::{self, ParsedJavaLauncherArgs};
 use config::system_properties::{ACL_PATHS, DISK_RATIOS, JvmSystemProperties, NAMESRV_DOMAIN};
 
 use crate::append::group_commit;
@@ -114,20 +115,24 @@ pub fn init_logging() {
 /// Loads the configuration: defaults < file < the proxy's file < environment < flags.
 fn load(
     options: &BrokerArgs,
-    line: &LauncherArgs,
+    line: &ParsedJavaLauncherArgs,
     proxy: &ProxyConfig,
     set_defaults: impl FnOnce(&mut BrokerConfig),
 ) -> Result<(BrokerConfig, String, Vec<BrokerConfigWarning>), config::broker::ConfigError> {
     let properties = &line.properties;
     let mut config = BrokerConfig {
-        grpc_server_port: if line.has_proxy { DEFAULT_GRPC_PORT } else { 0 },
+        grpc_server_port: if line.is_proxy_enabled {
+            DEFAULT_GRPC_PORT
+        } else {
+            0
+        },
         store_path_root_dir: config::broker::default_store_path(properties.variable("HOME")),
         ..BrokerConfig::default()
     };
     set_defaults(&mut config);
     if let Some(address) = properties.variable("NAMESRV_ADDR") {
         config.set(
-            ConfigSource::Environment("NAMESRV_ADDR".to_owned()),
+            ConfigValueOrigin::Environment("NAMESRV_ADDR".to_owned()),
             "namesrvAddr",
             &address,
         )?;
@@ -148,7 +153,7 @@ fn load(
                 .parse()
                 .map(|value: f64| format!("{:.0}", value * 100.0));
             config.set(
-                ConfigSource::Flag(name),
+                ConfigValueOrigin::Flag(name),
                 key,
                 percent.as_deref().unwrap_or(fraction),
             )?;
@@ -156,20 +161,20 @@ fn load(
     }
     config.apply_environment(|name| std::env::var(name).ok())?;
     if let Some(addresses) = &options.namesrv {
-        config.set(ConfigSource::Flag("-n"), "namesrvAddr", addresses)?;
+        config.set(ConfigValueOrigin::Flag("-n"), "namesrvAddr", addresses)?;
     }
     Ok((config, hash, warnings))
 }
 
 /// The place where a key was set, if it was.
-fn key_source(key: &str, options: &BrokerArgs) -> Option<ConfigSource> {
+fn key_source(key: &str, options: &BrokerArgs) -> Option<ConfigValueOrigin> {
     if !config::properties::from_environment([key], |name| std::env::var(name).ok()).is_empty() {
         let variable = config::properties::environment_name(key);
-        return Some(ConfigSource::Environment(variable));
+        return Some(ConfigValueOrigin::Environment(variable));
     }
     let path = options.config.as_ref()?;
     let line = config::broker::line_of(&std::fs::read(path).ok()?, key)?;
-    Some(ConfigSource::File(path.clone(), line))
+    Some(ConfigValueOrigin::File(path.clone(), line))
 }
 
 /// Adds the place where the wrong value was set, if it is known.
@@ -226,14 +231,14 @@ pub fn embedded_settings(
 
 fn settings(
     options: &mut BrokerArgs,
-    line: &LauncherArgs,
+    line: &ParsedJavaLauncherArgs,
     set_defaults: impl FnOnce(&mut BrokerConfig),
 ) -> anyhow::Result<BrokerSettings> {
     let proxy = ProxyConfig::load(line)?;
     options.config = options
         .config
         .take()
-        .or_else(|| proxy.broker_config.clone());
+        .or_else(|| proxy.broker_config_path.clone());
     let options = &*options;
     let (config, hash, warnings) =
         load(options, line, &proxy, set_defaults).map_err(|error| with_source(error, options))?;
@@ -252,7 +257,7 @@ fn settings(
     if options.print || options.print_important {
         return Ok(settings);
     }
-    settings.config_hash = hash;
+    settings.config_file_hash = hash;
     settings.tls_options = line.properties.tls();
     proxy.apply_certificate(&mut settings)?;
     settings.rocketmq_home = line.properties.variable("ROCKETMQ_HOME");
@@ -261,12 +266,12 @@ fn settings(
     Ok(settings)
 }
 
-fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
+fn run(mut options: BrokerArgs, line: &ParsedJavaLauncherArgs) -> anyhow::Result<()> {
     let settings = settings(&mut options, line, |_| {})?;
     if options.print || options.print_important {
         let config = settings.effective_config();
         for key in KEYS {
-            if options.print || key.important {
+            if options.print || key.is_important_field {
                 println!("{}={}", key.name, key.value(&config));
             }
         }
@@ -275,7 +280,7 @@ fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
     if options.export_metadata {
         return export(settings);
     }
-    runtime(&settings)?.block_on(serve(settings, line.has_proxy))
+    runtime(&settings)?.block_on(serve(settings, line.is_proxy_enabled))
 }
 
 fn export(settings: BrokerSettings) -> anyhow::Result<()> {
@@ -304,7 +309,7 @@ fn export(settings: BrokerSettings) -> anyhow::Result<()> {
 ///
 /// If the threads cannot be started.
 pub fn runtime(settings: &BrokerSettings) -> anyhow::Result<tokio::runtime::Runtime> {
-    let workers = usize::try_from(settings.raw.worker_threads).unwrap_or(0);
+    let workers = usize::try_from(settings.raw_config.worker_threads).unwrap_or(0);
     let workers = if workers == 0 {
         std::thread::available_parallelism().map_or(2, usize::from)
     } else {

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use broker_core::BrokerState;
 use broker_core::node::BrokerLifecyclePhase;
-use remoting::http::ProbeFailure;
+use remoting::http::HealthProbeFailure;
 
 use crate::replication::dledger::service::DLedgerHandle;
 use crate::replication::ha;
@@ -19,34 +19,36 @@ pub(crate) struct BrokerContext {
 
 impl BrokerContext {
     /// Whether the broker serves clients; the error says why not.
-    pub(crate) fn ready(&self) -> Result<(), ProbeFailure> {
+    pub(crate) fn ready(&self) -> Result<(), HealthProbeFailure> {
         let broker = &self.state;
         match broker.node.phase() {
             BrokerLifecyclePhase::Running => {}
             BrokerLifecyclePhase::Starting => {
-                return Err(ProbeFailure::new("the store is being opened"));
+                return Err(HealthProbeFailure::new("the store is being opened"));
             }
-            _ => return Err(ProbeFailure::new("shutting down")),
+            _ => return Err(HealthProbeFailure::new("shutting down")),
         }
-        broker.store.writable().map_err(ProbeFailure::new)?;
+        broker.store.writable().map_err(HealthProbeFailure::new)?;
         match self.dledger.get() {
-            Some(group) => group.ready().map_err(ProbeFailure::new)?,
-            None => ha::ready(broker).map_err(ProbeFailure::new)?,
+            Some(group) => group.ready().map_err(HealthProbeFailure::new)?,
+            None => ha::ready(broker).map_err(HealthProbeFailure::new)?,
         }
         let registration = broker.node.registrar.state();
         if registration.registered_servers() > 0 {
             return Ok(());
         }
         if broker.node.config().namesrv_addr.is_empty() {
-            return Err(ProbeFailure::new(
+            return Err(HealthProbeFailure::new(
                 "namesrvAddr is empty, so no client can find this broker",
             ));
         }
         match registration.last_error() {
-            Some(error) => Err(ProbeFailure::new(format!(
+            Some(error) => Err(HealthProbeFailure::new(format!(
                 "not registered with any name server: {error}"
             ))),
-            None => Err(ProbeFailure::new("not registered with any name server yet")),
+            None => Err(HealthProbeFailure::new(
+                "not registered with any name server yet",
+            )),
         }
     }
 }

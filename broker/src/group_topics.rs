@@ -7,24 +7,24 @@
 use std::collections::BTreeSet;
 
 use broker_core::BrokerState;
-use broker_core::pop::PopTopicKind;
+use broker_core::pop::PopSourceTopicKind;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 use crate::pop::lite_lag::bound_parent;
 
 /// What is known about the topics of one group at one moment.
-pub(crate) struct ConsumerGroupTopics<'a> {
+pub(crate) struct ConsumedTopicsSnapshot<'a> {
     broker: &'a BrokerState,
     group: &'a str,
     /// The topics that its members subscribe to, or read without a subscription.
     consumed_topics: BTreeSet<String>,
     /// Whether the group reads no others.
-    is_complete: bool,
+    are_all_topics_known: bool,
     /// A group of lite consumers reads the lite topics of its parent, not the parent's queues.
     lite_parent_topic: Option<String>,
 }
 
-impl<'a> ConsumerGroupTopics<'a> {
+impl<'a> ConsumedTopicsSnapshot<'a> {
     pub(crate) fn of(broker: &'a BrokerState, group: &'a str) -> Self {
         let members = broker.clients.consumers.group(group);
         let mut consumed_topics = broker.metadata.offsets.active_topics(group);
@@ -33,7 +33,7 @@ impl<'a> ConsumerGroupTopics<'a> {
             broker,
             group,
             consumed_topics,
-            is_complete: members.is_some_and(|all| !all.has_member_without_subscription()),
+            are_all_topics_known: members.is_some_and(|all| !all.has_member_without_subscription()),
             lite_parent_topic: bound_parent(broker, group),
         }
     }
@@ -43,7 +43,7 @@ impl<'a> ConsumerGroupTopics<'a> {
         // Nobody needs to subscribe to retries: they come with their topic.
         let is_current = |topic: &str| self.consumed_topics.contains(topic);
         self.lite_parent_topic.as_deref() != Some(topic)
-            && (!self.is_complete
+            && (!self.are_all_topics_known
                 || is_current(topic)
                 || topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) == Some(self.group)
                 || popped_topic(self.broker, self.group, topic).is_some_and(is_current))
@@ -58,7 +58,7 @@ impl<'a> ConsumerGroupTopics<'a> {
 
     /// Whether a member has no subscription. Such a consumer may read for long before it commits.
     pub(crate) fn assigns_queues(&self) -> bool {
-        !self.is_complete && self.broker.clients.consumers.group(self.group).is_some()
+        !self.are_all_topics_known && self.broker.clients.consumers.group(self.group).is_some()
     }
 
     /// The topics of its statistics. As upstream, a subscription counts from its first commit.
@@ -88,7 +88,9 @@ pub(crate) fn groups_of_topic(broker: &BrokerState, topic: &str) -> BTreeSet<Str
     online.retain(|group, members| {
         members.topics_of_members().contains(topic)
             || members.has_member_without_subscription()
-                && ConsumerGroupTopics::of(broker, group).all().contains(topic)
+                && ConsumedTopicsSnapshot::of(broker, group)
+                    .all()
+                    .contains(topic)
     });
     let mut groups = broker.metadata.offsets.groups_of_topic(topic);
     groups.extend(online.into_keys());
@@ -101,7 +103,7 @@ pub(crate) fn popped_topic<'a>(
     group: &str,
     retries: &'a str,
 ) -> Option<&'a str> {
-    [PopTopicKind::Retry, PopTopicKind::RetryV2]
+    [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2]
         .into_iter()
         .filter_map(|source| source.original(group, retries))
         .find(|topic| broker.metadata.topics.get(topic).is_some())

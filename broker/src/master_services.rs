@@ -7,7 +7,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::service::{
-    NextServiceStep, Service, ServiceExecutionMode, ServiceRunner, ServiceSignal,
+    Service, ServiceExecutionMode, ServiceNextStepSchedule, ServiceRunner, ServiceWakeupSignal,
 };
 
 use crate::pop::revive::PopReviveService;
@@ -17,19 +17,19 @@ use crate::transaction::transaction_check::TransactionCheckService;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Starts and stops these services together.
-pub struct MasterServices {
+pub struct MasterOnlyServices {
     state: Arc<BrokerState>,
-    pub(crate) delay_levels: ServiceRunner,
+    pub(crate) delay_level_delivery: ServiceRunner,
     pub(crate) transaction_check: ServiceRunner,
     pub(crate) pop_revive: ServiceRunner,
 }
 
-impl MasterServices {
+impl MasterOnlyServices {
     pub(crate) fn new(state: &Arc<BrokerState>, executor: &ServiceExecutionMode) -> Self {
         let runner = |name| ServiceRunner::new(name, executor.clone());
         Self {
             state: Arc::clone(state),
-            delay_levels: runner("delay-levels"),
+            delay_level_delivery: runner("delay-levels"),
             transaction_check: runner("transactions"),
             pop_revive: runner("leases"),
         }
@@ -42,7 +42,7 @@ impl MasterServices {
     /// If a thread cannot be started.
     pub fn start(&self, destination: &DueMessageDestination) -> io::Result<()> {
         let state = &self.state;
-        self.delay_levels
+        self.delay_level_delivery
             .start(state.schedule.service(destination.clone()))?;
         state.timers.deliver_to(destination.clone());
         self.transaction_check
@@ -58,7 +58,7 @@ impl MasterServices {
 
     /// Stops all of them. Blocks until nothing is delivered any more.
     pub fn stop(&self) {
-        self.delay_levels.stop();
+        self.delay_level_delivery.stop();
         self.state.timers.end_delivery();
         self.transaction_check.stop();
         self.pop_revive.stop();
@@ -68,41 +68,41 @@ impl MasterServices {
 /// Runs the master's services while the broker is master. It is a service itself because stopping
 /// them blocks, which a change of the role must not.
 pub(crate) struct MasterServiceSupervisor {
-    services: Arc<MasterServices>,
-    is_leading: bool,
+    services: Arc<MasterOnlyServices>,
+    is_master: bool,
 }
 
 impl MasterServiceSupervisor {
-    pub(crate) fn new(services: &Arc<MasterServices>) -> Self {
+    pub(crate) fn new(services: &Arc<MasterOnlyServices>) -> Self {
         Self {
             services: Arc::clone(services),
-            is_leading: false,
+            is_master: false,
         }
     }
 }
 
 impl Service for MasterServiceSupervisor {
-    fn signal(&self) -> &Arc<ServiceSignal> {
+    fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         self.services.state.node.role.signal()
     }
 
-    fn step(&mut self) -> NextServiceStep {
+    fn step(&mut self) -> ServiceNextStepSchedule {
         if !self.services.state.node.is_master() {
             self.finish();
-            return NextServiceStep::Idle;
+            return ServiceNextStepSchedule::Idle;
         }
-        self.is_leading = true;
+        self.is_master = true;
         match self.services.start(&DueMessageDestination::OwnLog) {
-            Ok(()) => NextServiceStep::Idle,
+            Ok(()) => ServiceNextStepSchedule::Idle,
             Err(error) => {
                 tracing::error!(%error, "cannot start a service of the master, such as the delivery of delayed messages; will try again");
-                NextServiceStep::Retry(RETRY_AFTER)
+                ServiceNextStepSchedule::Retry(RETRY_AFTER)
             }
         }
     }
 
     fn finish(&mut self) {
-        if std::mem::take(&mut self.is_leading) {
+        if std::mem::take(&mut self.is_master) {
             self.services.stop();
         }
     }

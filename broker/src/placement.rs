@@ -31,7 +31,12 @@ type OrderQueueCountsByTopic = BTreeMap<String, String>;
 pub(crate) fn own_table(broker: &BrokerState) -> OrderQueueCountsByTopic {
     let table = broker.metadata.topics.table();
     let rows = table.iter().filter_map(|topic| {
-        let mut queues = topic.placement.as_ref()?.queues.clone().unwrap_or_default();
+        let mut queues = topic
+            .order_queue_layout
+            .as_ref()?
+            .queue_counts
+            .clone()
+            .unwrap_or_default();
         if let Some(former) = topic.former_order_writer(broker.node.name()) {
             queues.set(former, 0);
         }
@@ -55,7 +60,7 @@ fn set_own_queues(broker: &BrokerState, topic: &Topic, queues: &mut OrderTopicQu
 /// Runs rounds until `stop` is cancelled.
 pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
     let topics = &broker.metadata.topics;
-    let rounds = &topics.placement_rounds;
+    let rounds = &topics.order_layout_sync_tracker;
     let running = async {
         let (mut roles, mut must_announce) = (broker.node.role.subscribe(), false);
         topics.announce_placement();
@@ -91,9 +96,9 @@ async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
     let announces = is_registered && std::mem::take(must_announce);
     let request = RemotingCommand::request(request_code::GET_ORDER_QUEUES)
         .with_ext(HAS_CHANGED, announces.to_string());
-    let calls = masters
-        .values()
-        .map(|address| (broker.master_client).invoke(address, request.clone(), FORWARD_TIMEOUT));
+    let calls = masters.values().map(|address| {
+        (broker.other_masters_client).invoke(address, request.clone(), FORWARD_TIMEOUT)
+    });
     let responses = join_all(calls).await;
     let is_complete = is_registered && responses.iter().all(Result::is_ok);
     let mut tables: Vec<(&str, OrderQueueCountsByTopic)> = Vec::new();
@@ -118,7 +123,7 @@ async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
     let lost: Vec<&str> = lost.filter(|group| *group != own).collect();
     let next = |topic: &Topic, placement: &OrderTopicQueueLayout| {
         let first = || is_complete.then(OrderTopicQueueCounts::default);
-        let mut queues = placement.queues.clone().or_else(first)?;
+        let mut queues = placement.queue_counts.clone().or_else(first)?;
         let list = |table: &OrderQueueCountsByTopic| {
             table
                 .get(topic.name())?
@@ -146,7 +151,7 @@ async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
 /// The addresses of the masters of this cluster by broker name, and whether they can be all: a name
 /// server that does not know this group has only just started, or this broker has.
 async fn registered_masters(broker: &BrokerState) -> (BTreeMap<String, String>, bool) {
-    let cluster = &broker.node.settings.raw.broker_cluster_name;
+    let cluster = &broker.node.settings.raw_config.broker_cluster_name;
     match broker.routes.admin().masters(Some(cluster)).await {
         Ok(masters) => {
             let is_registered = masters.contains_key(broker.node.name());

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
 use broker_core::node::settings::BrokerSettings;
-use config::broker::{BrokerConfig, ConfigError, ConfigSource};
-use config::jvm_args::LauncherArgs;
+use config::broker::{BrokerConfig, ConfigError, ConfigValueOrigin};
+use config::jvm_args::ParsedJavaLauncherArgs;
 use config::system_properties::PROXY_CONFIG;
 use protocol::json;
 use serde_json::Value;
@@ -44,14 +44,14 @@ pub(crate) struct ProxyConfig {
     conf_dir: PathBuf,
     json: Value,
     /// The `broker.conf` that upstream reads if no option names one.
-    pub(crate) broker_config: Option<PathBuf>,
+    pub(crate) broker_config_path: Option<PathBuf>,
 }
 
 impl ProxyConfig {
     /// Finds the file as upstream's `ConfigurationManager` does. Only `conf/rmq-proxy.json` may be
     /// missing, because command lines often name the one in upstream's image.
-    pub(crate) fn load(line: &LauncherArgs) -> anyhow::Result<Self> {
-        if !line.has_proxy {
+    pub(crate) fn load(line: &ParsedJavaLauncherArgs) -> anyhow::Result<Self> {
+        if !line.is_proxy_enabled {
             return Ok(Self::default());
         }
         let home = ["RMQ_PROXY_HOME", "ROCKETMQ_HOME"]
@@ -85,7 +85,7 @@ impl ProxyConfig {
             path,
             conf_dir,
             json: keys,
-            broker_config,
+            broker_config_path: broker_config,
         })
     }
 
@@ -102,7 +102,7 @@ impl ProxyConfig {
     pub(crate) fn apply(&self, broker: &mut BrokerConfig) -> Result<(), ConfigError> {
         for key in BROKER_KEYS {
             if let Some(value) = self.get(key) {
-                broker.set(ConfigSource::Flag("-pc"), key, &value)?;
+                broker.set(ConfigValueOrigin::Flag("-pc"), key, &value)?;
             }
         }
         Ok(())

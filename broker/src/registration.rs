@@ -30,7 +30,7 @@ use broker_core::leadership::Leadership;
 use broker_core::metadata::topic::{Topic, perm};
 use broker_core::node::registrar;
 use broker_core::node::registrar::{
-    NamesrvRegistrar, NamesrvRegistrarCommand, NamesrvRegistrarReceiver,
+    NamesrvRegistrar, NamesrvRegistrarCommand, NamesrvRegistrarCommandReceiver,
 };
 use broker_core::node::role::{MasterAddress, ReplicaRole, ReplicaRoleState};
 use config::broker::GRPC_PORT_FIELD;
@@ -97,7 +97,7 @@ fn on_min_broker_id_change(
 
 /// Starts the thread. [`NamesrvRegistrar::stop`] ends it, and so does the end of the broker.
 pub fn start(
-    pending: NamesrvRegistrarReceiver,
+    pending: NamesrvRegistrarCommandReceiver,
     broker: &Arc<BrokerState>,
 ) -> std::io::Result<runtime::thread::JoinHandle> {
     let runtime = runtime::task::current_thread_runtime()?;
@@ -111,9 +111,9 @@ pub fn start(
         servers: HashMap::new(),
         resolver: HostResolver::from_env(),
         client,
-        calls: JoinSet::new(),
-        last_topic_change: 0,
-        unresolved: BTreeMap::new(),
+        in_flight_registrations: JoinSet::new(),
+        last_topic_change_seq: 0,
+        unresolved_addr_log_throttles: BTreeMap::new(),
         missing_master: MissingMasterTracker::default(),
         was_master: false,
     };
@@ -133,17 +133,17 @@ struct NamesrvRegistrationTarget {
     next_registration_at: Instant,
     /// Only one registration is sent at a time, so that an older one never arrives after a newer
     /// one.
-    in_flight: bool,
+    is_registration_in_flight: bool,
     /// Something other than topics changed while a registration was in flight.
     must_register_again: bool,
     /// Topics that changed while a registration was in flight.
     changed_topics: BTreeSet<String>,
     /// The number of the last topic change that this name server has.
-    last_topic_change: u64,
+    registered_topic_change_seq: u64,
     /// The broker id under which this name server has registered the broker.
-    broker_id: i64,
+    registered_broker_id: i64,
     /// The master's address in the last response to this slave, and the time of that answer.
-    master: Option<(Instant, MasterAddress)>,
+    last_reported_master: Option<(Instant, MasterAddress)>,
 }
 
 impl NamesrvRegistrationTarget {
@@ -154,12 +154,12 @@ impl NamesrvRegistrationTarget {
             connection: None,
             retry_delay: FIRST_RETRY,
             next_registration_at: now,
-            in_flight: false,
+            is_registration_in_flight: false,
             must_register_again: false,
             changed_topics: BTreeSet::new(),
-            last_topic_change: 0,
-            broker_id: -1,
-            master: None,
+            registered_topic_change_seq: 0,
+            registered_broker_id: -1,
+            last_reported_master: None,
         }
     }
 
@@ -182,7 +182,7 @@ impl NamesrvRegistrationTarget {
 
 /// Why a request of the registrar to a name server failed.
 #[derive(Debug, thiserror::Error)]
-enum RegistrationError {
+enum NamesrvRegistrationError {
     #[error(transparent)]
     Invoke(#[from] InvokeError),
     #[error("code {code} {remark}")]
@@ -195,14 +195,14 @@ enum RegistrationError {
 struct NamesrvRegistrationOutcome {
     address: SocketAddr,
     /// The number of the last topic change that it contained.
-    last_topic_change: u64,
+    last_topic_change_seq: u64,
     /// The broker id that it used.
     broker_id: i64,
-    result: Result<RegistrationResponse, RegistrationError>,
+    result: Result<NamesrvRegistrationResponse, NamesrvRegistrationError>,
 }
 
 /// The response to a registration.
-struct RegistrationResponse {
+struct NamesrvRegistrationResponse {
     connection: Arc<Connection>,
     /// The order topics, if the response contained them.
     order_topics: Option<KVTable>,
@@ -262,11 +262,11 @@ struct NamesrvRegistrationWorker {
     servers: HashMap<SocketAddr, NamesrvRegistrationTarget>,
     resolver: HostResolver,
     client: RemotingClient,
-    calls: JoinSet<NamesrvRegistrationOutcome>,
+    in_flight_registrations: JoinSet<NamesrvRegistrationOutcome>,
     /// The number of the last topic change that this thread knows.
-    last_topic_change: u64,
+    last_topic_change_seq: u64,
     /// Entries of `namesrvAddr` that could not be resolved.
-    unresolved: BTreeMap<String, LogThrottle>,
+    unresolved_addr_log_throttles: BTreeMap<String, LogThrottle>,
     missing_master: MissingMasterTracker,
     /// Name servers may still show this broker as the elected master.
     was_master: bool,
@@ -289,7 +289,7 @@ impl NamesrvRegistrationWorker {
                 // None of them may arrive at a name server after the broker has left it.
                 self.await_calls(&broker).await;
                 self.namesrv_addr.clone_from(&config.namesrv_addr);
-                self.unresolved.clear();
+                self.unresolved_addr_log_throttles.clear();
                 next_lookup = Instant::now();
             }
             if Instant::now() >= next_lookup {
@@ -304,7 +304,10 @@ impl NamesrvRegistrationWorker {
                 self.publish();
             }
             drop(broker);
-            let idle = self.servers.values().filter(|s| !s.in_flight);
+            let idle = self
+                .servers
+                .values()
+                .filter(|s| !s.is_registration_in_flight);
             let first = next_lookup.min(next_heartbeat);
             let wake = idle
                 .map(|s| s.next_registration_at)
@@ -323,7 +326,7 @@ impl NamesrvRegistrationWorker {
                     }
                     continue;
                 }
-                Some(outcome) = self.calls.join_next() => {
+                Some(outcome) = self.in_flight_registrations.join_next() => {
                     if let (Ok(outcome), Some(broker)) = (outcome, self.broker.upgrade()) {
                         self.note(&broker, outcome);
                         if broker.node.role.role() == ReplicaRole::Undecided {
@@ -342,7 +345,7 @@ impl NamesrvRegistrationWorker {
                 None => return,
                 Some(NamesrvRegistrarCommand::All) => self.all_due(),
                 Some(NamesrvRegistrarCommand::Topics(topics, number)) => {
-                    self.last_topic_change = number;
+                    self.last_topic_change_seq = number;
                     self.register_topics(&broker, &topics);
                     self.publish();
                 }
@@ -370,7 +373,7 @@ impl NamesrvRegistrationWorker {
         if names.is_empty() {
             // This is logged only once, because a broker may be meant to have no name server.
             if self
-                .unresolved
+                .unresolved_addr_log_throttles
                 .insert(String::new(), LogThrottle::default())
                 .is_none()
             {
@@ -397,14 +400,17 @@ impl NamesrvRegistrationWorker {
         for (name, found) in looked_up {
             match found {
                 Ok(found) => {
-                    if self.unresolved.remove(&name).is_some() {
+                    if self.unresolved_addr_log_throttles.remove(&name).is_some() {
                         tracing::info!("the name server {name} has an address again");
                     }
                     addresses.extend(found.into_iter().map(|address| (address, name.clone())));
                 }
                 Err(error) => {
                     self.note_error(format!("cannot resolve {name}: {error}"));
-                    let log_throttle = self.unresolved.entry(name.clone()).or_default();
+                    let log_throttle = self
+                        .unresolved_addr_log_throttles
+                        .entry(name.clone())
+                        .or_default();
                     if log_throttle.record_failure(now, &error.to_string()) {
                         tracing::warn!(
                             "not registered with the name server {name} of namesrvAddr: {error}. Clients that use it do not find this broker's topics. The broker keeps trying. Write host:port, several separated by a semicolon, such as namesrvAddr=10.0.0.1:9876;10.0.0.2:9876"
@@ -479,7 +485,7 @@ impl NamesrvRegistrationWorker {
         tokio::select! {
             _ = tokio::time::timeout(SUCCESSOR_TIMEOUT, waits.join_all()) => {}
             () = cannot_forward => {}
-            () = self.state.grace_period_ended.notified() => {}
+            () = self.state.shutdown_grace_period_ended.notified() => {}
             _ = roles.wait_for(|role| role.role == ReplicaRole::Master) => {}
         }
     }
@@ -493,7 +499,7 @@ impl NamesrvRegistrationWorker {
         let now = Instant::now();
         for server in self.servers.values_mut() {
             server.next_registration_at = now;
-            server.must_register_again = server.in_flight;
+            server.must_register_again = server.is_registration_in_flight;
         }
     }
 
@@ -508,17 +514,17 @@ impl NamesrvRegistrationWorker {
             return;
         }
         let due = |server: &NamesrvRegistrationTarget| {
-            !server.in_flight && server.next_registration_at <= now
+            !server.is_registration_in_flight && server.next_registration_at <= now
         };
         if !self.servers.values().any(due) || self.is_former_master(&role) {
             return;
         }
         self.was_master = role.role == ReplicaRole::Master && broker.node.elects_master();
-        let full = RegistrationRequest::new(
+        let full = NamesrvRegistrationRequest::new(
             broker,
             &role,
-            RegistrationTopics::All,
-            self.last_topic_change,
+            RegistrationTopicSelection::All,
+            self.last_topic_change_seq,
         );
         // A slave learns its master's address only from the response to a complete registration. In
         // a dledger group the master must always register completely, because another member that
@@ -528,18 +534,18 @@ impl NamesrvRegistrationWorker {
             && !broker.node.elects_master();
         for (&address, server) in &mut self.servers {
             if due(server) {
-                server.in_flight = true;
+                server.is_registration_in_flight = true;
                 server.changed_topics.clear();
-                let known = server.is_registered() && server.broker_id == role.broker_id;
+                let known = server.is_registered() && server.registered_broker_id == role.broker_id;
                 let first = match known {
-                    true if full.needs_frames() => QueryDataVersionMode::Ask,
-                    true if ask_first => QueryDataVersionMode::AskOnly,
-                    _ => QueryDataVersionMode::Tell,
+                    true if full.needs_frames() => RegistrationVersionCheckMode::Ask,
+                    true if ask_first => RegistrationVersionCheckMode::AskOnly,
+                    _ => RegistrationVersionCheckMode::Tell,
                 };
                 let call = full
                     .clone()
                     .send(self.client.clone(), address, timeout(broker), first);
-                runtime::task::spawn_in(&mut self.calls, call);
+                runtime::task::spawn_in(&mut self.in_flight_registrations, call);
             }
         }
     }
@@ -568,29 +574,29 @@ impl NamesrvRegistrationWorker {
         if role.role == ReplicaRole::Undecided {
             return;
         }
-        let some = RegistrationRequest::new(
+        let some = NamesrvRegistrationRequest::new(
             broker,
             &role,
-            RegistrationTopics::Some(topics),
-            self.last_topic_change,
+            RegistrationTopicSelection::Some(topics),
+            self.last_topic_change_seq,
         );
         if some.topics.is_empty() || self.is_former_master(&role) {
             return self.all_due();
         }
         for (&address, server) in &mut self.servers {
-            if server.in_flight {
+            if server.is_registration_in_flight {
                 server.changed_topics.extend(topics.iter().cloned());
             } else if server.is_registered() {
                 // Name servers without a complete table are skipped: they get one soon, and would
                 // refuse a registration with a single topic.
-                server.in_flight = true;
+                server.is_registration_in_flight = true;
                 let call = some.clone().send(
                     self.client.clone(),
                     address,
                     timeout(broker),
-                    QueryDataVersionMode::Tell,
+                    RegistrationVersionCheckMode::Tell,
                 );
-                runtime::task::spawn_in(&mut self.calls, call);
+                runtime::task::spawn_in(&mut self.in_flight_registrations, call);
             }
         }
     }
@@ -608,24 +614,24 @@ impl NamesrvRegistrationWorker {
         if topics.is_empty() {
             return;
         }
-        let some = RegistrationRequest::new(
+        let some = NamesrvRegistrationRequest::new(
             broker,
             &role,
-            RegistrationTopics::Some(&topics),
-            self.last_topic_change,
+            RegistrationTopicSelection::Some(&topics),
+            self.last_topic_change_seq,
         );
         if some.topics.is_empty() || is_former_master {
             server.next_registration_at = Instant::now();
             return;
         }
-        server.in_flight = true;
+        server.is_registration_in_flight = true;
         let call = some.send(
             self.client.clone(),
             address,
             timeout(broker),
-            QueryDataVersionMode::Tell,
+            RegistrationVersionCheckMode::Tell,
         );
-        runtime::task::spawn_in(&mut self.calls, call);
+        runtime::task::spawn_in(&mut self.in_flight_registrations, call);
     }
 
     fn note(&mut self, broker: &BrokerState, outcome: NamesrvRegistrationOutcome) {
@@ -633,7 +639,7 @@ impl NamesrvRegistrationWorker {
         let period = Duration::from_millis(period.clamp(*PERIOD_MS.start(), *PERIOD_MS.end()));
         let NamesrvRegistrationOutcome {
             address,
-            last_topic_change,
+            last_topic_change_seq: last_topic_change,
             broker_id,
             result,
         } = outcome;
@@ -642,17 +648,17 @@ impl NamesrvRegistrationWorker {
         };
         let now = Instant::now();
         let role = broker.node.role.current();
-        server.in_flight = false;
+        server.is_registration_in_flight = false;
         match result {
             Ok(registered) => {
                 let down = server.log_throttle.record_success(Instant::now());
-                if !server.is_registered() || server.broker_id != broker_id {
+                if !server.is_registered() || server.registered_broker_id != broker_id {
                     let after = down.map(tracing::field::debug);
                     tracing::info!(%address, broker_id, after, "registered with the name server");
                 }
                 server.connection = Some(registered.connection);
-                server.broker_id = broker_id;
-                server.last_topic_change = last_topic_change;
+                server.registered_broker_id = broker_id;
+                server.registered_topic_change_seq = last_topic_change;
                 server.retry_delay = FIRST_RETRY;
                 let looks_for_master = role.role == ReplicaRole::Slave
                     && registered
@@ -660,7 +666,7 @@ impl NamesrvRegistrationWorker {
                         .as_ref()
                         .is_some_and(|m| m.address.is_none());
                 if let Some(master) = registered.master {
-                    server.master = Some((now, master));
+                    server.last_reported_master = Some((now, master));
                 }
                 // The role may have changed while the registration was in flight.
                 let again =
@@ -690,7 +696,7 @@ impl NamesrvRegistrationWorker {
                 server.connection = None;
                 server.failed(address, &error.to_string());
                 server.must_register_again = false;
-                server.master = None;
+                server.last_reported_master = None;
                 server.next_registration_at = now + server.retry_delay;
                 server.retry_delay = (server.retry_delay * 2).min(LAST_RETRY);
                 self.note_error(format!("{address}: {error}"));
@@ -706,7 +712,7 @@ impl NamesrvRegistrationWorker {
             .servers
             .values()
             .filter(|s| s.is_registered())
-            .filter_map(|s| s.master.clone());
+            .filter_map(|s| s.last_reported_master.clone());
         if broker.node.elects_master() {
             return;
         }
@@ -742,7 +748,9 @@ impl NamesrvRegistrationWorker {
     /// and so that their broker ids are known.
     async fn await_calls(&mut self, broker: &BrokerState) {
         let until = Instant::now() + UNREGISTER_TIMEOUT;
-        while let Ok(Some(call)) = tokio::time::timeout_at(until, self.calls.join_next()).await {
+        while let Ok(Some(call)) =
+            tokio::time::timeout_at(until, self.in_flight_registrations.join_next()).await
+        {
             if let Ok(outcome) = call {
                 self.note(broker, outcome);
             }
@@ -767,25 +775,27 @@ impl NamesrvRegistrationWorker {
                 ..ReplicaRoleState::clone(&broker.node.role.current())
             });
         let as_itself = own.map(|role| {
-            RegistrationRequest::new(
+            NamesrvRegistrationRequest::new(
                 broker,
                 &role,
-                RegistrationTopics::Some(&[]),
-                self.last_topic_change,
+                RegistrationTopicSelection::Some(&[]),
+                self.last_topic_change_seq,
             )
         });
         for (&address, server) in self.servers.iter_mut().filter(|(_, s)| s.is_registered()) {
             let first = as_itself
                 .clone()
-                .filter(|own| own.broker_id != server.broker_id);
-            let known_as = first.as_ref().map_or(server.broker_id, |own| own.broker_id);
+                .filter(|own| own.broker_id != server.registered_broker_id);
+            let known_as = first
+                .as_ref()
+                .map_or(server.registered_broker_id, |own| own.broker_id);
             let command = identity(
                 RemotingCommand::request(request_code::UNREGISTER_BROKER),
                 broker,
                 known_as,
             );
             server.connection = None;
-            server.master = None;
+            server.last_reported_master = None;
             let client = self.client.clone();
             runtime::task::spawn_in(&mut calls, async move {
                 let to = address.to_string();
@@ -809,10 +819,10 @@ impl NamesrvRegistrationWorker {
     fn publish(&self) {
         let registered = self.servers.values().filter(|s| s.is_registered()).count();
         self.state
-            .known_servers
+            .known_server_count
             .store(self.servers.len(), Ordering::Release);
         self.state
-            .registered_servers
+            .registered_server_count
             .store(registered, Ordering::Release);
         if registered == self.servers.len() {
             *self.state.last_error.lock() = None;
@@ -822,12 +832,12 @@ impl NamesrvRegistrationWorker {
             .servers
             .values()
             .filter(|s| s.is_registered())
-            .map(|s| s.last_topic_change);
-        let settled = last_change.min().unwrap_or(self.last_topic_change);
+            .map(|s| s.registered_topic_change_seq);
+        let settled = last_change.min().unwrap_or(self.last_topic_change_seq);
         self.state
-            .registered_changes
+            .registered_topic_change_count
             .store(settled, Ordering::Release);
-        self.state.changes_registered.notify_waiters();
+        self.state.topic_changes_registered.notify_waiters();
     }
 
     fn note_error(&self, error: String) {
@@ -847,7 +857,7 @@ fn identity_of(role: &ReplicaRoleState) -> (i64, u64) {
 
 fn interval(broker: &BrokerState) -> Duration {
     Duration::from_millis(
-        u64::try_from(broker.node.settings.raw.namesrv_resolve_interval_ms).unwrap_or(2_000),
+        u64::try_from(broker.node.settings.raw_config.namesrv_resolve_interval_ms).unwrap_or(2_000),
     )
 }
 
@@ -858,7 +868,7 @@ fn timeout(broker: &BrokerState) -> Duration {
 }
 
 fn identity(command: RemotingCommand, broker: &BrokerState, broker_id: i64) -> RemotingCommand {
-    let config = &broker.node.settings.raw;
+    let config = &broker.node.settings.raw_config;
     command
         .with_ext("brokerName", config.broker_name.as_str())
         .with_ext("brokerAddr", broker.node.address())
@@ -868,14 +878,14 @@ fn identity(command: RemotingCommand, broker: &BrokerState, broker_id: i64) -> R
 
 /// The topics in a registration.
 #[derive(Clone, Copy)]
-enum RegistrationTopics<'a> {
+enum RegistrationTopicSelection<'a> {
     All,
     Some(&'a [String]),
 }
 
 /// What a registration begins with.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum QueryDataVersionMode {
+enum RegistrationVersionCheckMode {
     /// Nothing: all topics are sent.
     Tell,
     /// A request that asks whether the name server has this version of the table. If so, only a
@@ -888,9 +898,9 @@ enum QueryDataVersionMode {
 /// One registration. Its frames are encoded when they are sent, so that a large table is never in
 /// memory as text.
 #[derive(Clone)]
-struct RegistrationRequest {
+struct NamesrvRegistrationRequest {
     /// The number of the last topic change that it contains.
-    last_topic_change: u64,
+    last_topic_change_seq: u64,
     /// The broker id that it uses.
     broker_id: i64,
     /// The request without its body.
@@ -904,17 +914,17 @@ struct RegistrationRequest {
     broker_permission: i32,
 }
 
-impl RegistrationRequest {
+impl NamesrvRegistrationRequest {
     fn new(
         broker: &BrokerState,
         role: &ReplicaRoleState,
-        scope: RegistrationTopics<'_>,
+        scope: RegistrationTopicSelection<'_>,
         last_topic_change: u64,
     ) -> Self {
         let table = broker.metadata.topics.snapshot();
         let topics: Arc<[Arc<Topic>]> = match scope {
-            RegistrationTopics::All => table.sorted().into(),
-            RegistrationTopics::Some(names) => {
+            RegistrationTopicSelection::All => table.sorted().into(),
+            RegistrationTopicSelection::Some(names) => {
                 let names: BTreeSet<&String> = names.iter().collect();
                 names
                     .into_iter()
@@ -956,13 +966,13 @@ impl RegistrationRequest {
             command
         };
         Self {
-            last_topic_change,
+            last_topic_change_seq: last_topic_change,
             broker_id,
             command,
             version_query,
             version,
             topics,
-            has_all_topics: matches!(scope, RegistrationTopics::All),
+            has_all_topics: matches!(scope, RegistrationTopicSelection::All),
             broker_permission: config.broker_permission,
         }
     }
@@ -1026,7 +1036,7 @@ impl RegistrationRequest {
             },
             ..Default::default()
         };
-        let bytes = json::to_vec(&body, json::JsonQueueKeyStyle::Escaped);
+        let bytes = json::to_vec(&body, json::MessageQueueJsonKeyStyle::Escaped);
         let crc = body_crc(&bytes);
         self.command
             .clone()
@@ -1039,11 +1049,11 @@ impl RegistrationRequest {
         client: RemotingClient,
         address: SocketAddr,
         timeout: Duration,
-        first: QueryDataVersionMode,
+        first: RegistrationVersionCheckMode,
     ) -> NamesrvRegistrationOutcome {
         NamesrvRegistrationOutcome {
             address,
-            last_topic_change: self.last_topic_change,
+            last_topic_change_seq: self.last_topic_change_seq,
             broker_id: self.broker_id,
             result: self
                 .try_send(&client, &address.to_string(), timeout, first)
@@ -1056,17 +1066,17 @@ impl RegistrationRequest {
         client: &RemotingClient,
         address: &str,
         timeout: Duration,
-        first: QueryDataVersionMode,
-    ) -> Result<RegistrationResponse, RegistrationError> {
+        first: RegistrationVersionCheckMode,
+    ) -> Result<NamesrvRegistrationResponse, NamesrvRegistrationError> {
         let connection = client.connection(address).await?;
         let (mut is_known, mut next) = (false, 0);
-        if first != QueryDataVersionMode::Tell {
+        if first != RegistrationVersionCheckMode::Tell {
             let response = call(client, address, self.version_query.clone(), timeout).await?;
             is_known = response.ext("changed") == Some("false");
         }
         let response = match is_known {
-            true if first == QueryDataVersionMode::AskOnly => {
-                return Ok(RegistrationResponse {
+            true if first == RegistrationVersionCheckMode::AskOnly => {
+                return Ok(NamesrvRegistrationResponse {
                     connection,
                     order_topics: None,
                     master: None,
@@ -1085,7 +1095,7 @@ impl RegistrationRequest {
         let order_topics = if response.body.is_empty() {
             None
         } else {
-            Some(json::from_slice(&response.body).map_err(RegistrationError::Body)?)
+            Some(json::from_slice(&response.body).map_err(NamesrvRegistrationError::Body)?)
         };
         let ext_field = |field| {
             response
@@ -1093,7 +1103,7 @@ impl RegistrationRequest {
                 .filter(|a| !a.is_empty())
                 .map(str::to_owned)
         };
-        Ok(RegistrationResponse {
+        Ok(NamesrvRegistrationResponse {
             connection,
             order_topics,
             master: Some(MasterAddress {
@@ -1109,12 +1119,12 @@ async fn call(
     address: &str,
     command: RemotingCommand,
     timeout: Duration,
-) -> Result<RemotingCommand, RegistrationError> {
+) -> Result<RemotingCommand, NamesrvRegistrationError> {
     let response = client.invoke(address, command, timeout).await?;
     if response.code == response_code::SUCCESS {
         Ok(response)
     } else {
-        Err(RegistrationError::Refused {
+        Err(NamesrvRegistrationError::Refused {
             code: response.code,
             remark: response.remark.unwrap_or_default(),
         })
@@ -1155,7 +1165,7 @@ async fn propagate_topic(
             continue;
         };
         for member in info.broker_addr_table.into_values() {
-            if member.cluster == broker.node.settings.raw.broker_cluster_name
+            if member.cluster == broker.node.settings.raw_config.broker_cluster_name
                 && let Some(address) = member.broker_addrs.get(&MASTER_ID)
             {
                 masters.insert(member.broker_name, address.clone());
@@ -1219,7 +1229,7 @@ fn frame_end(topics: &[Arc<Topic>], start: usize) -> usize {
         let attributes = topic.config.attributes.iter();
         let mapping = topic.config.mapping_detail.as_ref();
         bytes += mapping.map_or(0, |mapping| {
-            json::to_vec(&mapping.info(), json::JsonQueueKeyStyle::Escaped).len()
+            json::to_vec(&mapping.info(), json::MessageQueueJsonKeyStyle::Escaped).len()
         });
         bytes += TOPIC_BYTES
             + 2 * topic.name().len()
@@ -1271,8 +1281,8 @@ mod tests {
             counter: 7,
             ..DataVersion::default()
         };
-        let registration = RegistrationRequest {
-            last_topic_change: 0,
+        let registration = NamesrvRegistrationRequest {
+            last_topic_change_seq: 0,
             broker_id: 0,
             command: RemotingCommand::request(request_code::REGISTER_BROKER),
             version_query: RemotingCommand::request(request_code::QUERY_DATA_VERSION),
@@ -1307,7 +1317,7 @@ mod tests {
         assert!(versions.len() > 2, "a version for each frame: {versions:?}");
         let all: Vec<_> = topics.iter().map(|t| t.name().to_owned()).collect();
         assert_eq!(names, all);
-        let small = RegistrationRequest {
+        let small = NamesrvRegistrationRequest {
             topics: topics[..3].into(),
             ..registration
         };

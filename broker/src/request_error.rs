@@ -1,7 +1,7 @@
 //! Refusals of requests: the response code and the remark that the client gets.
 
 use broker_core::quota::QuotaExceeded;
-use broker_core::state::{BrokerUnavailable, DurabilityError};
+use broker_core::state::{DurabilityWaitError, MasterUnavailableReason};
 use protocol::{CustomHeaderError, RemotingCommand, response_code};
 use store::{PutError, ReadError};
 
@@ -110,9 +110,9 @@ pub(crate) fn no_memory_for_poll() -> RequestError {
     RequestError::new(response_code::SYSTEM_BUSY, remark)
 }
 
-impl From<BrokerUnavailable> for RequestError {
+impl From<MasterUnavailableReason> for RequestError {
     #[cold]
-    fn from(error: BrokerUnavailable) -> Self {
+    fn from(error: MasterUnavailableReason) -> Self {
         Self::new(error.code(), error.to_string())
     }
 }
@@ -159,9 +159,9 @@ impl RequestError {
 }
 
 /// A change that this broker shows, but that a crash or an election may take back.
-impl From<DurabilityError> for RequestError {
-    fn from(error: DurabilityError) -> Self {
-        if error == DurabilityError::NotMaster {
+impl From<DurabilityWaitError> for RequestError {
+    fn from(error: DurabilityWaitError) -> Self {
+        if error == DurabilityWaitError::NotMaster {
             return Self::new(response_code::SERVICE_NOT_AVAILABLE, error.to_string());
         }
         Self::system_error(format!(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::service::{NextServiceStep, Service, ServiceSignal};
+use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
 
 use crate::retention::lite_expiry::LiteTopicExpiryScanner;
 
@@ -21,26 +21,26 @@ pub(crate) struct StateLogService {
     state: Arc<BrokerState>,
     expiry: LiteTopicExpiryScanner,
     /// On the monotonic clock.
-    json_exported_at: Duration,
+    config_json_exported_at: Duration,
 }
 
 impl Service for StateLogService {
-    fn signal(&self) -> &Arc<ServiceSignal> {
+    fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         self.state.state_log.signal()
     }
 
-    fn step(&mut self) -> NextServiceStep {
+    fn step(&mut self) -> ServiceNextStepSchedule {
         self.state.state_log.tick();
         if !self.state.metadata_sync.is_initial_copy() {
             self.state.state_log.apply_users();
         }
         self.expiry.step(&self.state);
         let now = self.state.node.clock.monotonic();
-        if now >= self.json_exported_at + self.export_interval() {
-            self.json_exported_at = now;
+        if now >= self.config_json_exported_at + self.export_interval() {
+            self.config_json_exported_at = now;
             export(&self.state);
         }
-        NextServiceStep::After(TICK)
+        ServiceNextStepSchedule::After(TICK)
     }
 
     fn finish(&mut self) {
@@ -54,7 +54,7 @@ impl StateLogService {
         Self {
             state: Arc::clone(state),
             expiry: LiteTopicExpiryScanner::default(),
-            json_exported_at: state.node.clock.monotonic(),
+            config_json_exported_at: state.node.clock.monotonic(),
         }
     }
 

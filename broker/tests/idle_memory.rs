@@ -6,7 +6,7 @@
 
 use std::alloc::System;
 
-use config::key::Redacted;
+use config::key::RedactedString;
 use harness::{TIMEOUT, TestBroker, pull_request, request, send_request};
 use protocol::message::{BatchMessage, push_batch_message};
 use protocol::{RemotingCommand, request_code as code};
@@ -93,7 +93,7 @@ fn large_requests() -> Vec<(String, RemotingCommand)> {
 async fn an_idle_connection_keeps_nothing_large_outside_the_budget() {
     let rig = TestBroker::start_with(|config| {
         let root = r#"{"username":"root","password":"password"}"#;
-        config.init_authentication_user = Redacted(root.to_owned());
+        config.init_authentication_user = RedactedString(root.to_owned());
         config.authentication_enabled = true;
         config.authorization_enabled = true;
     })

@@ -25,12 +25,12 @@ use runtime::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use self::raft::RaftThread;
-use self::requests::ControllerPortService;
+use self::raft::ControllerRaftDriver;
+use self::requests::ControllerRemotingService;
 pub(crate) use self::requests::{ControllerRequestProcessor, is_admin_request};
 pub(crate) use self::settings::ControllerSettings;
 pub use self::settings::InvalidControllerConfigKey;
-use self::state::SharedControllerState;
+use self::state::SharedControllerLeadershipState;
 use self::transport::{ControllerRaftThreadEvent, MAX_QUEUED_MESSAGES, RaftPeerSender};
 
 /// Fewer name servers have no majority when one of them is lost.
@@ -65,7 +65,10 @@ impl ControllerServer {
                 "controllerDLegerPeers has fewer than three name servers: while one of them is down, no master can be elected"
             );
         }
-        let (settings, shared) = (Arc::new(settings), Arc::new(SharedControllerState::new()));
+        let (settings, shared) = (
+            Arc::new(settings),
+            Arc::new(SharedControllerLeadershipState::new()),
+        );
         let failed = |reason: String| ControllerStartError {
             directory: settings.directory.clone(),
             reason,
@@ -74,7 +77,8 @@ impl ControllerServer {
             tls: Some(Arc::clone(tls)),
             ..ClientConfig::default()
         });
-        let raft_client = client.signed_as(settings.accounts.first().cloned().map(Arc::new));
+        let raft_client =
+            client.signed_as(settings.authorized_accounts.first().cloned().map(Arc::new));
         let (events, received) = runtime::sync::mpsc::channel();
         let processor = Arc::new(ControllerRequestProcessor::new(
             Arc::clone(&settings),
@@ -93,27 +97,28 @@ impl ControllerServer {
             let (outbox, bodies) = mpsc::channel(MAX_QUEUED_MESSAGES);
             outboxes.insert(id, outbox);
             let sender = RaftPeerSender {
-                id,
+                peer_raft_id: id,
                 peer: peer.clone(),
                 controller_identity: settings.identity(),
                 client: raft_client.clone(),
-                events: events.clone(),
+                raft_thread_events: events.clone(),
             };
             let sending = shutdown
                 .clone()
                 .run_until_cancelled_owned(sender.run(bodies));
             runtime::task::spawn_tracked(&processor.tasks, sending);
         }
-        let raft = RaftThread::open(Arc::clone(&settings), shared, outboxes)
+        let raft = ControllerRaftDriver::open(Arc::clone(&settings), shared, outboxes)
             .map_err(|error| failed(error.to_string()))?;
         let thread = runtime::thread::spawn("controller", move || raft.run(&received))
             .map_err(|error| failed(format!("cannot start a thread: {error}")))?;
         let server = ServerConfig {
-            authenticates: server.authenticates || !settings.accounts.is_empty(),
+            requires_authentication: server.requires_authentication
+                || !settings.authorized_accounts.is_empty(),
             proxy_protocol: None,
             ..server.clone()
         };
-        let service = Arc::new(ControllerPortService(Arc::clone(&processor)));
+        let service = Arc::new(ControllerRemotingService(Arc::clone(&processor)));
         let serving = serve(listener, server, service, shutdown.clone());
         runtime::task::spawn_tracked(&processor.tasks, async move {
             if let Err(error) = serving.await {
@@ -130,11 +135,14 @@ impl ControllerServer {
     /// Waits for everything to end, after the token of `start` was cancelled. The other name
     /// servers see the connections close, and elect a leader at once.
     pub(crate) async fn join(self) {
-        let _ = self.processor.events.send(ControllerRaftThreadEvent::Stop);
+        let _ = self
+            .processor
+            .raft_thread_events
+            .send(ControllerRaftThreadEvent::Stop);
         self.processor.tasks.close();
         self.processor.tasks.wait().await;
         self.raft_client.shutdown().await;
-        self.processor.client.shutdown().await;
+        self.processor.forwarding_client.shutdown().await;
         let joined = runtime::task::spawn_blocking(move || self.thread.join()).await;
         if !matches!(joined, Ok(Ok(()))) {
             tracing::error!("the controller's thread has failed");
@@ -145,7 +153,9 @@ impl ControllerServer {
 impl ControllerRequestProcessor {
     /// False after a panic of the Raft thread.
     pub(crate) fn is_running(&self) -> bool {
-        self.events.send(ControllerRaftThreadEvent::Wake).is_ok()
+        self.raft_thread_events
+            .send(ControllerRaftThreadEvent::Wake)
+            .is_ok()
     }
 
     pub(crate) fn add_metrics(&self, page: &mut MetricsPage) {

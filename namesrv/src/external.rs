@@ -11,20 +11,20 @@ use protocol::request_code as request;
 
 /// The address by which a client with this IP address reaches the only broker; `None` if that is
 /// the registered one.
-pub type BrokerAddressForClientFn = Arc<dyn Fn(IpAddr) -> Option<String> + Send + Sync>;
+pub type BrokerAddressByClientIpFn = Arc<dyn Fn(IpAddr) -> Option<String> + Send + Sync>;
 
 /// The address that a client is told for a registered one; `None` leaves the broker out.
-pub(crate) type ExternalAddressFn = Box<dyn Fn(&str) -> Option<String>>;
+pub(crate) type ExternalBrokerAddressMapper = Box<dyn Fn(&str) -> Option<String>>;
 
 /// Whom a port of the name server is for.
 #[derive(Clone)]
-pub(crate) enum PortExposure {
+pub(crate) enum ListenerNetworkExposure {
     /// Brokers, and clients that reach their registered addresses.
     Internal,
     /// Clients that are told the addresses in `EXTERNAL_ADDRESSES`, and change nothing.
     External,
     /// Clients that may reach the only broker through a port mapping.
-    Published(BrokerAddressForClientFn),
+    Published(BrokerAddressByClientIpFn),
 }
 
 /// The requests that the second port serves. Whoever is outside changes nothing here.
@@ -37,7 +37,7 @@ pub(crate) const SERVED: [i32; 5] = [
 ];
 
 /// Replaces the addresses of one group. Returns whether any broker is left.
-fn replace(addresses: &mut BTreeMap<i64, String>, mapping: &ExternalAddressFn) -> bool {
+fn replace(addresses: &mut BTreeMap<i64, String>, mapping: &ExternalBrokerAddressMapper) -> bool {
     let known = std::mem::take(addresses).into_iter();
     *addresses = known
         .filter_map(|(id, address)| Some((id, mapping(&address)?)))
@@ -47,7 +47,7 @@ fn replace(addresses: &mut BTreeMap<i64, String>, mapping: &ExternalAddressFn) -
 
 /// Replaces the addresses in a route. Queues of a broker that cannot be reached would only cause
 /// failed sends.
-pub(crate) fn route(route: &mut TopicRouteData, mapping: &ExternalAddressFn) {
+pub(crate) fn route(route: &mut TopicRouteData, mapping: &ExternalBrokerAddressMapper) {
     route
         .broker_datas
         .retain_mut(|broker| replace(&mut broker.broker_addrs, mapping));
@@ -59,7 +59,7 @@ pub(crate) fn route(route: &mut TopicRouteData, mapping: &ExternalAddressFn) {
 }
 
 /// Replaces the addresses in the list of all brokers.
-pub(crate) fn cluster_info(info: &mut ClusterInfo, mapping: &ExternalAddressFn) {
+pub(crate) fn cluster_info(info: &mut ClusterInfo, mapping: &ExternalBrokerAddressMapper) {
     info.broker_addr_table
         .retain(|_, broker| replace(&mut broker.broker_addrs, mapping));
     let brokers = &info.broker_addr_table;

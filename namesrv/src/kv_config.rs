@@ -15,14 +15,14 @@ const MAX_BYTES: usize = 8 << 20;
 /// What an entry takes besides its texts.
 const ENTRY_BYTES: usize = 64;
 
-pub type KvNamespace = BTreeMap<String, String>;
+pub type KvConfigNamespaceEntries = BTreeMap<String, String>;
 
 /// The file as upstream writes it.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct KvConfigFile {
     #[serde(default)]
-    config_table: BTreeMap<String, KvNamespace>,
+    config_table: BTreeMap<String, KvConfigNamespaceEntries>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -46,7 +46,7 @@ pub enum KvConfigError {
     },
 }
 
-fn size(tables: &BTreeMap<String, KvNamespace>) -> usize {
+fn size(tables: &BTreeMap<String, KvConfigNamespaceEntries>) -> usize {
     let entries = tables.values().flatten();
     let entries = entries.map(|(key, value)| key.len() + value.len());
     let texts = entries.chain(tables.keys().map(String::len));
@@ -56,7 +56,7 @@ fn size(tables: &BTreeMap<String, KvNamespace>) -> usize {
 /// The tables; the owner adds a lock. `put` and `delete` write the file before they return.
 pub struct KvConfigManager {
     path: PathBuf,
-    tables: BTreeMap<String, KvNamespace>,
+    entries_by_namespace: BTreeMap<String, KvConfigNamespaceEntries>,
 }
 
 impl KvConfigManager {
@@ -82,24 +82,27 @@ impl KvConfigManager {
         };
         Ok(Self {
             path: path.to_owned(),
-            tables,
+            entries_by_namespace: tables,
         })
     }
 
     pub fn get(&self, namespace: &str, key: &str) -> Option<&str> {
-        self.tables.get(namespace)?.get(key).map(String::as_str)
+        self.entries_by_namespace
+            .get(namespace)?
+            .get(key)
+            .map(String::as_str)
     }
 
-    pub fn list(&self, namespace: &str) -> Option<&KvNamespace> {
-        self.tables.get(namespace)
+    pub fn list(&self, namespace: &str) -> Option<&KvConfigNamespaceEntries> {
+        self.entries_by_namespace.get(namespace)
     }
 
     pub fn put(&mut self, namespace: &str, key: &str, value: &str) -> Result<(), KvConfigError> {
-        let mut next = self.tables.clone();
+        let mut next = self.entries_by_namespace.clone();
         next.entry(namespace.to_owned())
             .or_default()
             .insert(key.to_owned(), value.to_owned());
-        if size(&next) > MAX_BYTES.max(size(&self.tables)) {
+        if size(&next) > MAX_BYTES.max(size(&self.entries_by_namespace)) {
             return Err(KvConfigError::Full);
         }
         self.replace(next)
@@ -109,7 +112,7 @@ impl KvConfigManager {
         if self.get(namespace, key).is_none() {
             return Ok(());
         }
-        let mut next = self.tables.clone();
+        let mut next = self.entries_by_namespace.clone();
         if let Some(table) = next.get_mut(namespace) {
             table.remove(key);
         }
@@ -121,14 +124,17 @@ impl KvConfigManager {
     }
 
     /// Writes the file first, so that the name server never serves an entry that it could not save.
-    fn replace(&mut self, next: BTreeMap<String, KvNamespace>) -> Result<(), KvConfigError> {
+    fn replace(
+        &mut self,
+        next: BTreeMap<String, KvConfigNamespaceEntries>,
+    ) -> Result<(), KvConfigError> {
         let contents = KvConfigFile { config_table: next };
         self.write(&contents)
             .map_err(|source| KvConfigError::Unwritable {
                 path: self.path.clone(),
                 source,
             })?;
-        self.tables = contents.config_table;
+        self.entries_by_namespace = contents.config_table;
         Ok(())
     }
 
@@ -227,7 +233,7 @@ mod tests {
         std::fs::write(&blocked, "x").unwrap();
         let mut kv = KvConfigManager {
             path: blocked.join("kvConfig.json"),
-            tables: BTreeMap::new(),
+            entries_by_namespace: BTreeMap::new(),
         };
         assert!(matches!(
             kv.put("ns", "k", "v"),

@@ -20,5 +20,5 @@ mod state;
 
 pub use self::controller::{ControllerStartError, InvalidControllerConfigKey};
 pub use config::namesrv::NamesrvConfig;
-pub use external::BrokerAddressForClientFn;
+pub use external::BrokerAddressByClientIpFn;
 pub use server::{NameServer, NamesrvStartError};

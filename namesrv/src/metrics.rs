@@ -2,13 +2,13 @@
 
 use prometheus_client::metrics::info::Info;
 use remoting::TlsContext;
-use remoting::metrics::{MetricLabels, MetricsPage, RequestCounter};
+use remoting::metrics::{MetricLabels, MetricsPage, RequestsByCodeCounter};
 
 use crate::route_info::RouteTableSizes;
 
 #[derive(Default)]
 pub(crate) struct NamesrvMetrics {
-    pub(crate) requests: RequestCounter,
+    pub(crate) requests: RequestsByCodeCounter,
 }
 
 impl NamesrvMetrics {
@@ -38,7 +38,7 @@ impl NamesrvMetrics {
             (
                 "rocketmq_namesrv_groups_without_master",
                 "broker names of which no master is registered",
-                sizes.without_master,
+                sizes.broker_groups_without_master,
             ),
             (
                 "rocketmq_namesrv_topics",

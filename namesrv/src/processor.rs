@@ -13,7 +13,7 @@ use protocol::body::{
     BrokerMemberGroup, DataVersion, GetBrokerMemberGroupResponseBody, KVTable, RegisterBrokerBody,
     TopicList, TopicRouteData,
 };
-use protocol::command::OwnedResponseCorrelation;
+use protocol::command::OwnedRequestCorrelationFields;
 use protocol::constants::{EXTERNAL_ADDRESSES, ORDER_TOPIC_CONFIG};
 use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
 use protocol::{
@@ -25,7 +25,7 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use crate::controller::{ControllerRequestProcessor, is_admin_request};
-use crate::external::{self, ExternalAddressFn, PortExposure};
+use crate::external::{self, ExternalBrokerAddressMapper, ListenerNetworkExposure};
 use crate::route_info::{BrokerRegistration, BrokerUnregistration, TopicNameRange};
 use crate::state::NamesrvState;
 
@@ -43,9 +43,9 @@ const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
 
 pub(crate) struct NamesrvRequestProcessor {
     /// One permit for each byte of the requests that wait to write a file.
-    pub(crate) pending_writes: Arc<Semaphore>,
+    pub(crate) pending_file_write_byte_permits: Arc<Semaphore>,
     pub(crate) state: Arc<NamesrvState>,
-    pub(crate) audience: PortExposure,
+    pub(crate) listener_exposure: ListenerNetworkExposure,
     pub(crate) controller: Option<Arc<ControllerRequestProcessor>>,
 }
 
@@ -69,17 +69,17 @@ const READ_ONLY: &[i32] = &[
 /// State of one connection: whether a broker has registered through it. Closing a connection of a
 /// client then needs no search in the tables.
 #[derive(Default)]
-pub(crate) struct ConnectionState {
+pub(crate) struct NamesrvConnectionState {
     has_registered_broker: bool,
 }
 
 impl RemotingService for NamesrvRequestProcessor {
-    type ConnectionState = ConnectionState;
+    type ConnectionState = NamesrvConnectionState;
 
     fn request(
         &self,
         connection: &Arc<Connection>,
-        local: &mut ConnectionState,
+        local: &mut NamesrvConnectionState,
         request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
@@ -98,7 +98,7 @@ impl RemotingService for NamesrvRequestProcessor {
         }
     }
 
-    fn closed(&self, connection: &Arc<Connection>, local: &mut ConnectionState) {
+    fn closed(&self, connection: &Arc<Connection>, local: &mut NamesrvConnectionState) {
         if local.has_registered_broker {
             self.state.connection_closed(connection.id());
         }
@@ -110,7 +110,7 @@ impl NamesrvRequestProcessor {
     fn process_request(
         &self,
         connection: &Arc<Connection>,
-        local: &mut ConnectionState,
+        local: &mut NamesrvConnectionState,
         command: &RemotingCommand,
     ) -> Option<RemotingCommand> {
         if self.is_external() && !external::SERVED.contains(&command.code) {
@@ -265,19 +265,19 @@ impl NamesrvRequestProcessor {
     }
 
     fn is_external(&self) -> bool {
-        matches!(self.audience, PortExposure::External)
+        matches!(self.listener_exposure, ListenerNetworkExposure::External)
     }
 
     /// `None` if this client is told the registered addresses.
-    fn address_mapping(&self, connection: &Connection) -> Option<ExternalAddressFn> {
-        match &self.audience {
-            PortExposure::Internal => None,
-            PortExposure::External => {
+    fn address_mapping(&self, connection: &Connection) -> Option<ExternalBrokerAddressMapper> {
+        match &self.listener_exposure {
+            ListenerNetworkExposure::Internal => None,
+            ListenerNetworkExposure::External => {
                 let kv = self.state.kv.read();
                 let table = kv.list(EXTERNAL_ADDRESSES).cloned().unwrap_or_default();
                 Some(Box::new(move |address: &str| table.get(address).cloned()))
             }
-            PortExposure::Published(published) => {
+            ListenerNetworkExposure::Published(published) => {
                 let address = published(connection.peer().ip())?;
                 Some(Box::new(move |_: &str| Some(address.clone())))
             }
@@ -287,7 +287,7 @@ impl NamesrvRequestProcessor {
     fn register(
         &self,
         connection: &Arc<Connection>,
-        local: &mut ConnectionState,
+        local: &mut NamesrvConnectionState,
         command: &RemotingCommand,
     ) -> Result<RemotingCommand, CustomHeaderError> {
         let config = self.state.config.load();
@@ -334,12 +334,12 @@ impl NamesrvRequestProcessor {
             heartbeat_timeout_ms: number(command, "heartbeatTimeoutMillis")?,
             data_version: tables.data_version,
             topics: tables.topic_config_table,
-            topic_range: Some(TopicNameRange {
+            covered_topic_name_range: Some(TopicNameRange {
                 after: text(command, TABLE_AFTER).map(str::to_owned),
                 up_to: text(command, TABLE_UP_TO).map(str::to_owned),
             })
             .filter(|part| *part != TopicNameRange::default()),
-            mappings: tables.topic_queue_mapping_info_map.unwrap_or_default(),
+            static_topic_mappings: tables.topic_queue_mapping_info_map.unwrap_or_default(),
             filter_servers: body.filter_server_list,
             connection: connection.id(),
         };
@@ -388,7 +388,7 @@ impl NamesrvRequestProcessor {
             broker_name: field(command, "brokerName")?.to_owned(),
             broker_addr: field(command, "brokerAddr")?.to_owned(),
             broker_id: broker_id(command)?,
-            owner: None,
+            closed_connection: None,
         };
         Ok(if self.state.submit(unregistration) {
             success()
@@ -568,14 +568,16 @@ impl NamesrvRequestProcessor {
             .sum();
         let weight = (command.body.len() + fields).max(MIN_REQUEST_WEIGHT);
         let weight = u32::try_from(weight).unwrap_or(u32::MAX);
-        let Ok(held) = Arc::clone(&self.pending_writes).try_acquire_many_owned(weight) else {
+        let Ok(held) =
+            Arc::clone(&self.pending_file_write_byte_permits).try_acquire_many_owned(weight)
+        else {
             return Some(RemotingCommand::error(
                 response::SYSTEM_BUSY,
                 "too many requests are waiting to write a file; try again later",
             ));
         };
         let (state, connection) = (self.state.clone(), connection.clone());
-        let request = OwnedResponseCorrelation {
+        let request = OwnedRequestCorrelationFields {
             opaque: command.opaque,
             serialize_type: command.serialize_type,
             oneway: command.is_oneway(),
@@ -709,9 +711,9 @@ mod tests {
             remoting::TlsContext::disabled(),
         );
         let processor = NamesrvRequestProcessor {
-            pending_writes: Arc::new(Semaphore::new(MIN_REQUEST_WEIGHT)),
+            pending_file_write_byte_permits: Arc::new(Semaphore::new(MIN_REQUEST_WEIGHT)),
             state,
-            audience: PortExposure::Internal,
+            listener_exposure: ListenerNetworkExposure::Internal,
             controller: None,
         };
         let address = "127.0.0.1:1".parse().unwrap();

@@ -18,7 +18,7 @@ use protocol::body::{
 use protocol::constants::MASTER_ID;
 use protocol::static_topic::TopicQueueMappingInfo;
 
-use self::queues::{BrokerQueueData, TopicQueueList};
+use self::queues::{BrokerQueueData, TopicQueueDataByBroker};
 
 /// The permission that ADD_WRITE_PERM_OF_BROKER (327) sets.
 const PERM_READ_WRITE: i32 = PERM_READ | PERM_WRITE;
@@ -57,11 +57,11 @@ struct BrokerLiveInfo {
 }
 
 #[derive(Clone, Debug)]
-struct BrokerGroupEntry {
+struct BrokerGroupRouteEntry {
     /// All topics of a broker share this string.
-    name: Arc<str>,
+    broker_name: Arc<str>,
     cluster: String,
-    addrs: BTreeMap<i64, String>,
+    addr_by_broker_id: BTreeMap<i64, String>,
     enable_acting_master: bool,
     zone: Option<String>,
 }
@@ -84,9 +84,9 @@ pub struct BrokerRegistration {
     pub topics: BTreeMap<String, TopicConfig>,
     /// Set when the broker's table comes in several registrations, as our brokers send a large
     /// table.
-    pub topic_range: Option<TopicNameRange>,
+    pub covered_topic_name_range: Option<TopicNameRange>,
     /// Static topics (5.x): topic → mapping of this broker, stored without a change.
-    pub mappings: BTreeMap<String, TopicQueueMappingInfo>,
+    pub static_topic_mappings: BTreeMap<String, TopicQueueMappingInfo>,
     pub filter_servers: Vec<String>,
     pub connection: ConnectionId,
 }
@@ -105,7 +105,7 @@ pub struct TopicNameRange {
 pub struct RegisterBrokerResult {
     pub master_addr: Option<String>,
     pub ha_server_addr: Option<String>,
-    pub notice: Option<MinBrokerIdChanged>,
+    pub min_broker_id_change: Option<MinBrokerIdChangeNotification>,
     /// The address of another living broker that had the same name and id until now. Clients do not
     /// reach it any more.
     pub replaced_broker_addr: Option<String>,
@@ -115,7 +115,7 @@ pub struct RegisterBrokerResult {
 /// that this name server does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("register broker failed")]
-pub struct FullRegistrationRequired;
+pub struct FullRegistrationRequiredError;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerUnregistration {
@@ -126,13 +126,13 @@ pub struct BrokerUnregistration {
     /// Set when a connection closed. The entry is kept if the broker has registered through another
     /// connection meanwhile; else a broker that reconnects at once would be missing in the routes
     /// until its next registration.
-    pub owner: Option<ConnectionId>,
+    pub closed_connection: Option<ConnectionId>,
 }
 
 /// The smallest broker id of a group has changed. Its members are notified (905) if
 /// `notifyMinBrokerIdChanged` is set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MinBrokerIdChanged {
+pub struct MinBrokerIdChangeNotification {
     pub broker_name: String,
     pub min_broker_id: i64,
     pub min_broker_addr: String,
@@ -153,18 +153,18 @@ pub struct RouteInfoManagerOptions {
 pub struct RouteTableSizes {
     pub brokers: usize,
     pub broker_names: usize,
-    pub without_master: usize,
+    pub broker_groups_without_master: usize,
     pub topics: usize,
 }
 
 #[derive(Default)]
 pub struct RouteInfoManager {
-    topics: BTreeMap<Box<str>, TopicQueueList>,
-    broker_groups: BTreeMap<String, BrokerGroupEntry>,
-    clusters: BTreeMap<String, BTreeSet<String>>,
-    live: HashMap<BrokerAddrInfo, BrokerLiveInfo>,
+    topics: BTreeMap<Box<str>, TopicQueueDataByBroker>,
+    broker_groups: BTreeMap<String, BrokerGroupRouteEntry>,
+    broker_names_by_cluster: BTreeMap<String, BTreeSet<String>>,
+    live_brokers: HashMap<BrokerAddrInfo, BrokerLiveInfo>,
     filter_servers: HashMap<BrokerAddrInfo, Vec<String>>,
-    mappings: BTreeMap<String, BTreeMap<String, TopicQueueMappingInfo>>,
+    static_topic_mappings: BTreeMap<String, BTreeMap<String, TopicQueueMappingInfo>>,
 }
 
 impl RouteInfoManager {
@@ -173,7 +173,7 @@ impl RouteInfoManager {
         r: BrokerRegistration,
         options: RouteInfoManagerOptions,
         now_ms: i64,
-    ) -> Result<RegisterBrokerResult, FullRegistrationRequired> {
+    ) -> Result<RegisterBrokerResult, FullRegistrationRequiredError> {
         let BrokerRegistration {
             cluster,
             broker_name,
@@ -186,57 +186,62 @@ impl RouteInfoManager {
             addr: broker_addr.clone(),
         };
         if let Some(group) = self.broker_groups.get(broker_name)
-            && let Some(holder) = group.addrs.get(broker_id).filter(|a| *a != broker_addr)
+            && let Some(holder) = group
+                .addr_by_broker_id
+                .get(broker_id)
+                .filter(|a| *a != broker_addr)
         {
-            let held = self.live.get(&BrokerAddrInfo {
+            let held = self.live_brokers.get(&BrokerAddrInfo {
                 cluster: cluster.clone(),
                 addr: holder.clone(),
             });
             if held.is_some_and(|h| h.data_version.state_version > r.data_version.state_version) {
-                self.live.remove(&key);
+                self.live_brokers.remove(&key);
                 return Ok(RegisterBrokerResult::default());
             }
         }
         let known_id = self
             .broker_groups
             .get(broker_name)
-            .is_some_and(|g| g.addrs.contains_key(broker_id));
+            .is_some_and(|g| g.addr_by_broker_id.contains_key(broker_id));
         if !known_id && r.topics.len() == 1 {
-            return Err(FullRegistrationRequired);
+            return Err(FullRegistrationRequiredError);
         }
 
-        self.clusters
+        self.broker_names_by_cluster
             .entry(cluster.clone())
             .or_default()
             .insert(broker_name.clone());
         let group = self
             .broker_groups
             .entry(broker_name.clone())
-            .or_insert_with(|| BrokerGroupEntry {
-                name: broker_name.as_str().into(),
+            .or_insert_with(|| BrokerGroupRouteEntry {
+                broker_name: broker_name.as_str().into(),
                 cluster: cluster.clone(),
-                addrs: BTreeMap::new(),
+                addr_by_broker_id: BTreeMap::new(),
                 enable_acting_master: false,
                 zone: None,
             });
-        let smallest_before = group.addrs.keys().next().copied();
+        let smallest_before = group.addr_by_broker_id.keys().next().copied();
         group.enable_acting_master = r.enable_acting_master.unwrap_or(false);
         group.zone = r.zone.clone();
         group
-            .addrs
+            .addr_by_broker_id
             .retain(|id, addr| addr != broker_addr || id == broker_id);
-        let former = group.addrs.insert(*broker_id, broker_addr.clone());
+        let former = group
+            .addr_by_broker_id
+            .insert(*broker_id, broker_addr.clone());
         let first = former.is_none();
-        let smallest = group.addrs.keys().next().copied();
+        let smallest = group.addr_by_broker_id.keys().next().copied();
         let acting_master = group.enable_acting_master;
-        let name = Arc::clone(&group.name);
+        let name = Arc::clone(&group.broker_name);
         let prime_slave = r.enable_acting_master.is_some()
             && *broker_id != MASTER_ID
             && smallest == Some(*broker_id);
 
         if *broker_id == MASTER_ID || prime_slave {
             let changed = self
-                .live
+                .live_brokers
                 .get(&key)
                 .is_none_or(|l| l.data_version != r.data_version);
             if options.delete_topic_with_registration {
@@ -278,12 +283,12 @@ impl RouteInfoManager {
                 .filter(|t| *t > 0)
                 .unwrap_or(DEFAULT_BROKER_EXPIRED_MS),
             data_version: r.data_version,
-            connection: (self.live.get(&key))
+            connection: (self.live_brokers.get(&key))
                 .map_or(r.connection, |l| l.connection.max(r.connection)),
             ha_server_addr: r.ha_server_addr.clone(),
             grpc_port: r.grpc_port,
         };
-        self.live.insert(key.clone(), live);
+        self.live_brokers.insert(key.clone(), live);
         if r.filter_servers.is_empty() {
             self.filter_servers.remove(&key);
         } else {
@@ -299,8 +304,8 @@ impl RouteInfoManager {
             && let Some(master) = self
                 .broker_groups
                 .get(broker_name)
-                .and_then(|g| g.addrs.get(&MASTER_ID))
-            && let Some(live) = self.live.get(&BrokerAddrInfo {
+                .and_then(|g| g.addr_by_broker_id.get(&MASTER_ID))
+            && let Some(live) = self.live_brokers.get(&BrokerAddrInfo {
                 cluster: cluster.clone(),
                 addr: master.clone(),
             })
@@ -309,7 +314,7 @@ impl RouteInfoManager {
             registered.ha_server_addr = Some(live.ha_server_addr.clone());
         }
         if smallest_before.is_some_and(|before| *broker_id < before) {
-            registered.notice =
+            registered.min_broker_id_change =
                 self.min_broker_id_notice(broker_name, None, Some(r.ha_server_addr.clone()));
         }
         Ok(registered)
@@ -322,7 +327,7 @@ impl RouteInfoManager {
             cluster: r.cluster.clone(),
             addr: former.to_owned(),
         };
-        self.live.get(&key).is_some_and(|live| {
+        self.live_brokers.get(&key).is_some_and(|live| {
             live.connection != r.connection
                 && (&live.broker_name, live.broker_id) == (&r.broker_name, r.broker_id)
                 && live.data_version.state_version == r.data_version.state_version
@@ -336,7 +341,7 @@ impl RouteInfoManager {
     /// Takes the mappings of static topics. A complete table also ends those that it lacks, or a new
     /// topic of the same name would look static.
     fn update_mappings(&mut self, r: &BrokerRegistration) {
-        let is_covered = |topic: &str| match &r.topic_range {
+        let is_covered = |topic: &str| match &r.covered_topic_name_range {
             Some(part) => {
                 part.after.as_deref().is_none_or(|after| topic > after)
                     && part.up_to.as_deref().is_none_or(|up_to| topic <= up_to)
@@ -344,15 +349,15 @@ impl RouteInfoManager {
             None => is_full_registration(&r.topics),
         };
         self.remove_mappings(|topic, broker| broker == r.broker_name && is_covered(topic));
-        for (topic, mapping) in &r.mappings {
-            let brokers = self.mappings.entry(topic.clone()).or_default();
+        for (topic, mapping) in &r.static_topic_mappings {
+            let brokers = self.static_topic_mappings.entry(topic.clone()).or_default();
             brokers.insert(r.broker_name.clone(), mapping.clone());
         }
     }
 
     /// `is_gone` gets the names of the topic and the broker.
     fn remove_mappings(&mut self, is_gone: impl Fn(&str, &str) -> bool) {
-        self.mappings.retain(|topic, brokers| {
+        self.static_topic_mappings.retain(|topic, brokers| {
             brokers.retain(|broker, _| !is_gone(topic, broker));
             !brokers.is_empty()
         });
@@ -360,10 +365,10 @@ impl RouteInfoManager {
 
     /// Removes the topics that a broker's complete table no longer contains.
     fn delete_missing(&mut self, r: &BrokerRegistration) {
-        let keep = |topic: &str, queues: &mut TopicQueueList| {
+        let keep = |topic: &str, queues: &mut TopicQueueDataByBroker| {
             r.topics.contains_key(topic) || queues.retain(|name| name != r.broker_name)
         };
-        let Some(part) = &r.topic_range else {
+        let Some(part) = &r.covered_topic_name_range else {
             if is_full_registration(&r.topics) {
                 self.topics.retain(|topic, queues| keep(topic, queues));
             }
@@ -392,7 +397,10 @@ impl RouteInfoManager {
     }
 
     /// Applies a batch of unregistrations with one pass over the topics.
-    pub fn unregister(&mut self, batch: &[BrokerUnregistration]) -> Vec<MinBrokerIdChanged> {
+    pub fn unregister(
+        &mut self,
+        batch: &[BrokerUnregistration],
+    ) -> Vec<MinBrokerIdChangeNotification> {
         let mut removed: BTreeSet<&str> = BTreeSet::new();
         let mut reduced: BTreeSet<&str> = BTreeSet::new();
         let mut smallest_left: BTreeMap<&str, &str> = BTreeMap::new();
@@ -401,30 +409,36 @@ impl RouteInfoManager {
                 cluster: u.cluster.clone(),
                 addr: u.broker_addr.clone(),
             };
-            let moved = |owner| self.live.get(&key).is_none_or(|l| l.connection != owner);
-            if u.owner.is_some_and(moved) {
+            let moved = |owner| {
+                self.live_brokers
+                    .get(&key)
+                    .is_none_or(|l| l.connection != owner)
+            };
+            if u.closed_connection.is_some_and(moved) {
                 continue;
             }
-            self.live.remove(&key);
+            self.live_brokers.remove(&key);
             self.filter_servers.remove(&key);
             let mut emptied = false;
             if let Some(group) = self.broker_groups.get_mut(&u.broker_name) {
                 if group
-                    .addrs
+                    .addr_by_broker_id
                     .first_key_value()
                     .is_some_and(|(_, addr)| *addr == u.broker_addr)
                 {
                     smallest_left.insert(&u.broker_name, &u.broker_addr);
                 }
-                group.addrs.retain(|_, addr| *addr != u.broker_addr);
-                emptied = group.addrs.is_empty();
+                group
+                    .addr_by_broker_id
+                    .retain(|_, addr| *addr != u.broker_addr);
+                emptied = group.addr_by_broker_id.is_empty();
             }
             if emptied {
                 self.broker_groups.remove(&u.broker_name);
-                if let Some(names) = self.clusters.get_mut(&u.cluster) {
+                if let Some(names) = self.broker_names_by_cluster.get_mut(&u.cluster) {
                     names.remove(&u.broker_name);
                     if names.is_empty() {
-                        self.clusters.remove(&u.cluster);
+                        self.broker_names_by_cluster.remove(&u.cluster);
                     }
                 }
                 removed.insert(&u.broker_name);
@@ -436,9 +450,9 @@ impl RouteInfoManager {
         let masterless: BTreeSet<&str> = reduced
             .into_iter()
             .filter(|name| {
-                self.broker_groups
-                    .get(*name)
-                    .is_some_and(|g| g.enable_acting_master && !g.addrs.contains_key(&MASTER_ID))
+                self.broker_groups.get(*name).is_some_and(|g| {
+                    g.enable_acting_master && !g.addr_by_broker_id.contains_key(&MASTER_ID)
+                })
             })
             .collect();
         if !removed.is_empty() || !masterless.is_empty() {
@@ -465,11 +479,11 @@ impl RouteInfoManager {
         broker_name: &str,
         offline: Option<String>,
         ha: Option<String>,
-    ) -> Option<MinBrokerIdChanged> {
+    ) -> Option<MinBrokerIdChangeNotification> {
         let group = self.broker_groups.get(broker_name)?;
-        let (id, addr) = group.addrs.first_key_value()?;
+        let (id, addr) = group.addr_by_broker_id.first_key_value()?;
         let live = |addr: &String| {
-            self.live.get(&BrokerAddrInfo {
+            self.live_brokers.get(&BrokerAddrInfo {
                 cluster: group.cluster.clone(),
                 addr: addr.clone(),
             })
@@ -478,12 +492,12 @@ impl RouteInfoManager {
         // As upstream's `chooseBrokerAddrsToNotify`: if a broker left, all others are notified; if
         // one came, all except that one.
         let tell = group
-            .addrs
+            .addr_by_broker_id
             .iter()
             .filter(|(member, _)| offline.is_some() || *member != id)
             .filter_map(|(_, a)| live(a))
             .map(|l| l.connection);
-        Some(MinBrokerIdChanged {
+        Some(MinBrokerIdChangeNotification {
             broker_name: broker_name.to_owned(),
             min_broker_id: *id,
             min_broker_addr: addr.clone(),
@@ -495,7 +509,7 @@ impl RouteInfoManager {
 
     /// The brokers whose entries belong to this connection.
     pub fn registered_by(&self, connection: ConnectionId) -> Vec<BrokerUnregistration> {
-        self.live
+        self.live_brokers
             .iter()
             .filter(|(_, l)| l.connection == connection)
             .map(|(k, l)| unregistration(k, l))
@@ -507,7 +521,7 @@ impl RouteInfoManager {
     pub fn expired(&self, now_ms: i64) -> Vec<BrokerUnregistration> {
         let late =
             |l: &BrokerLiveInfo| l.last_update_ms.saturating_add(l.heartbeat_timeout_ms) < now_ms;
-        self.live
+        self.live_brokers
             .iter()
             .filter(|(_, l)| late(l))
             .map(|(k, l)| unregistration(k, l))
@@ -516,7 +530,7 @@ impl RouteInfoManager {
 
     /// Notes that a broker is alive (322, 904). An unknown broker is ignored.
     pub fn touch(&mut self, cluster: &str, addr: &str, now_ms: i64) {
-        if let Some(live) = self.live.get_mut(&BrokerAddrInfo {
+        if let Some(live) = self.live_brokers.get_mut(&BrokerAddrInfo {
             cluster: cluster.to_owned(),
             addr: addr.to_owned(),
         }) {
@@ -525,7 +539,7 @@ impl RouteInfoManager {
     }
 
     pub fn data_version(&self, cluster: &str, addr: &str) -> Option<DataVersion> {
-        self.live
+        self.live_brokers
             .get(&BrokerAddrInfo {
                 cluster: cluster.to_owned(),
                 addr: addr.to_owned(),
@@ -550,7 +564,7 @@ impl RouteInfoManager {
                 continue;
             };
             let mut data = broker_data(name, group);
-            for addr in group.addrs.values() {
+            for addr in group.addr_by_broker_id.values() {
                 let key = BrokerAddrInfo {
                     cluster: group.cluster.clone(),
                     addr: addr.clone(),
@@ -573,7 +587,7 @@ impl RouteInfoManager {
             }
             route.broker_datas.push(data);
         }
-        route.topic_queue_mapping_by_broker = self.mappings.get(topic).cloned();
+        route.topic_queue_mapping_by_broker = self.static_topic_mappings.get(topic).cloned();
         (!route.broker_datas.is_empty()).then_some(route)
     }
 
@@ -583,7 +597,7 @@ impl RouteInfoManager {
             cluster: cluster.to_owned(),
             addr: addr.to_owned(),
         };
-        self.live.get(&key)?.grpc_port
+        self.live_brokers.get(&key)?.grpc_port
     }
 
     /// The zone of a broker, for the route filter.
@@ -599,7 +613,7 @@ impl RouteInfoManager {
                 .map(|(name, group)| (name.clone(), broker_data(name, group)))
                 .collect(),
             cluster_addr_table: self
-                .clusters
+                .broker_names_by_cluster
                 .iter()
                 .map(|(c, names)| (c.clone(), names.clone()))
                 .collect(),
@@ -610,7 +624,7 @@ impl RouteInfoManager {
     pub fn broker_member_group(&self, broker_name: &str) -> BTreeMap<i64, String> {
         self.broker_groups
             .get(broker_name)
-            .map(|g| g.addrs.clone())
+            .map(|g| g.addr_by_broker_id.clone())
             .unwrap_or_default()
     }
 
@@ -619,7 +633,7 @@ impl RouteInfoManager {
     }
 
     pub fn topics_of_cluster(&self, cluster: &str) -> BTreeSet<String> {
-        let Some(names) = self.clusters.get(cluster) else {
+        let Some(names) = self.broker_names_by_cluster.get(cluster) else {
             return BTreeSet::new();
         };
         self.topics
@@ -633,7 +647,7 @@ impl RouteInfoManager {
     /// broker that the tool can ask for more.
     pub fn system_topics(&self) -> (BTreeSet<String>, Option<String>) {
         let mut list = BTreeSet::new();
-        for (cluster, names) in &self.clusters {
+        for (cluster, names) in &self.broker_names_by_cluster {
             list.insert(cluster.clone());
             list.extend(names.iter().cloned());
         }
@@ -641,7 +655,7 @@ impl RouteInfoManager {
             list,
             self.broker_groups
                 .values()
-                .find_map(|g| g.addrs.values().next().cloned()),
+                .find_map(|g| g.addr_by_broker_id.values().next().cloned()),
         )
     }
 
@@ -660,7 +674,7 @@ impl RouteInfoManager {
     /// Looks only at the first queue of a topic, as upstream does: the flag is the same in all of
     /// them.
     fn topics_by_flag(&self, wanted: impl Fn(i32) -> bool) -> BTreeSet<String> {
-        let matches = |queues: &TopicQueueList| {
+        let matches = |queues: &TopicQueueDataByBroker| {
             let mut queues = queues.iter();
             queues.next().is_some_and(|q| wanted(q.topic_sys_flag))
         };
@@ -678,9 +692,10 @@ impl RouteInfoManager {
                 self.topics.remove(topic);
             }
             Some(cluster) => {
-                let (Some(queues), Some(names)) =
-                    (self.topics.get_mut(topic), self.clusters.get(cluster))
-                else {
+                let (Some(queues), Some(names)) = (
+                    self.topics.get_mut(topic),
+                    self.broker_names_by_cluster.get(cluster),
+                ) else {
                     return;
                 };
                 if !queues.retain(|name| !names.contains(name)) {
@@ -689,7 +704,7 @@ impl RouteInfoManager {
             }
         }
         if !self.topics.contains_key(topic) {
-            self.mappings.remove(topic);
+            self.static_topic_mappings.remove(topic);
         }
     }
 
@@ -697,7 +712,7 @@ impl RouteInfoManager {
     pub fn register_topic(&mut self, topic: &str, queues: Vec<QueueData>) {
         let known = queues.iter().filter_map(|queue| {
             Some(BrokerQueueData {
-                broker_name: Arc::clone(&self.broker_groups.get(&queue.broker_name)?.name),
+                broker_name: Arc::clone(&self.broker_groups.get(&queue.broker_name)?.broker_name),
                 read_queue_nums: queue.read_queue_nums,
                 write_queue_nums: queue.write_queue_nums,
                 perm: queue.perm,
@@ -735,12 +750,12 @@ impl RouteInfoManager {
 
     pub fn sizes(&self) -> RouteTableSizes {
         RouteTableSizes {
-            brokers: self.live.len(),
+            brokers: self.live_brokers.len(),
             broker_names: self.broker_groups.len(),
-            without_master: self
+            broker_groups_without_master: self
                 .broker_groups
                 .values()
-                .filter(|group| !group.addrs.contains_key(&MASTER_ID))
+                .filter(|group| !group.addr_by_broker_id.contains_key(&MASTER_ID))
                 .count(),
             topics: self.topics.len(),
         }
@@ -749,9 +764,9 @@ impl RouteInfoManager {
     #[cfg(test)]
     fn check_invariants(&self) {
         for (name, group) in &self.broker_groups {
-            assert!(!group.addrs.is_empty(), "{name} has no address");
+            assert!(!group.addr_by_broker_id.is_empty(), "{name} has no address");
             assert!(
-                self.clusters
+                self.broker_names_by_cluster
                     .get(&group.cluster)
                     .is_some_and(|names| names.contains(name)),
                 "{name} is in no cluster"
@@ -766,7 +781,11 @@ impl RouteInfoManager {
                 );
             }
         }
-        assert!(self.clusters.values().all(|names| !names.is_empty()));
+        assert!(
+            self.broker_names_by_cluster
+                .values()
+                .all(|names| !names.is_empty())
+        );
     }
 }
 
@@ -783,15 +802,15 @@ fn unregistration(key: &BrokerAddrInfo, live: &BrokerLiveInfo) -> BrokerUnregist
         broker_name: live.broker_name.clone(),
         broker_addr: key.addr.clone(),
         broker_id: live.broker_id,
-        owner: Some(live.connection),
+        closed_connection: Some(live.connection),
     }
 }
 
-fn broker_data(name: &str, group: &BrokerGroupEntry) -> BrokerData {
+fn broker_data(name: &str, group: &BrokerGroupRouteEntry) -> BrokerData {
     BrokerData {
         cluster: group.cluster.clone(),
         broker_name: name.to_owned(),
-        broker_addrs: group.addrs.clone(),
+        broker_addrs: group.addr_by_broker_id.clone(),
         enable_acting_master: group.enable_acting_master,
         zone_name: group.zone.clone(),
     }

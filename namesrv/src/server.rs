@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use config::namesrv::NamesrvConfig;
 use memory::MemoryBudget;
-use remoting::http::{self, HealthCheck, ProbeFailure};
+use remoting::http::{self, HealthCheck, HealthProbeFailure};
 use remoting::listen;
-use remoting::proxy_protocol::InvalidProxyAddress;
+use remoting::proxy_protocol::InvalidTrustedProxyAddress;
 use remoting::server::{ServerConfig, serve};
 use remoting::tls::{self, TlsContext};
 use runtime::net::TcpListener;
@@ -21,7 +21,7 @@ use crate::controller::{
     ControllerRequestProcessor, ControllerServer, ControllerSettings, ControllerStartError,
     InvalidControllerConfigKey,
 };
-use crate::external::{BrokerAddressForClientFn, PortExposure};
+use crate::external::{BrokerAddressByClientIpFn, ListenerNetworkExposure};
 use crate::kv_config::{self, KvConfigManager};
 use crate::processor::{MAX_PENDING_WRITE_BYTES, NamesrvRequestProcessor};
 use crate::state::NamesrvState;
@@ -32,7 +32,7 @@ pub enum NamesrvStartError {
     #[error("bindAddress: expected an IP address, found `{0}`")]
     BindAddress(String),
     #[error("proxyProtocolTrustedAddresses: {0}")]
-    TrustedProxies(#[from] InvalidProxyAddress),
+    TrustedProxies(#[from] InvalidTrustedProxyAddress),
     #[error("cannot listen on {address} ({purpose}): {source}")]
     Listen {
         address: SocketAddr,
@@ -64,18 +64,18 @@ struct NamesrvHealthCheck {
 }
 
 impl HealthCheck for NamesrvHealthCheck {
-    fn live(&self) -> Result<(), ProbeFailure> {
+    fn live(&self) -> Result<(), HealthProbeFailure> {
         match &self.controller {
             Some(controller) if !controller.is_running() => {
-                Err(ProbeFailure::new("the controller's thread has ended"))
+                Err(HealthProbeFailure::new("the controller's thread has ended"))
             }
             _ => Ok(()),
         }
     }
-    fn ready(&self) -> Result<(), ProbeFailure> {
+    fn ready(&self) -> Result<(), HealthProbeFailure> {
         self.state.ready()
     }
-    fn started(&self) -> Result<(), ProbeFailure> {
+    fn started(&self) -> Result<(), HealthProbeFailure> {
         Ok(())
     }
     fn metrics(&self) -> String {
@@ -93,16 +93,16 @@ impl NameServer {
     /// Starts a name server; it listens when this returns. Port 0 takes a free port, see
     /// [`NameServer::address`].
     pub async fn start(config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
-        Self::start_as(config, true, PortExposure::External)
+        Self::start_as(config, true, ListenerNetworkExposure::External)
     }
 
     /// Starts the name server of a single broker behind a port mapping. `externalListenPort` then
     /// serves all requests, and its responses have the address that `published` returns.
     pub async fn start_published(
         config: NamesrvConfig,
-        published: BrokerAddressForClientFn,
+        published: BrokerAddressByClientIpFn,
     ) -> Result<Self, NamesrvStartError> {
-        Self::start_as(config, true, PortExposure::Published(published))
+        Self::start_as(config, true, ListenerNetworkExposure::Published(published))
     }
 
     /// Starts only the controller, like upstream's `mqcontroller`. [`NameServer::address`] is that
@@ -110,13 +110,13 @@ impl NameServer {
     pub async fn start_controller(mut config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
         config.enable_controller_in_namesrv = true;
         config.external_listen_port = 0;
-        Self::start_as(config, false, PortExposure::External)
+        Self::start_as(config, false, ListenerNetworkExposure::External)
     }
 
     fn start_as(
         config: NamesrvConfig,
         serves_routes: bool,
-        second_port: PortExposure,
+        second_port: ListenerNetworkExposure,
     ) -> Result<Self, NamesrvStartError> {
         let ip: IpAddr = config
             .bind_address
@@ -133,7 +133,7 @@ impl NameServer {
         let defaults = ServerConfig::default();
         let server = ServerConfig {
             memory: memory::cgroup::memory_limit().map_or(defaults.memory, MemoryBudget::within),
-            authenticates: tls.checks_peers(),
+            requires_authentication: tls.checks_peers(),
             max_connections: usize::try_from(config.max_connections).unwrap_or(usize::MAX),
             idle_timeout: Duration::from_secs(config.server_channel_max_idle_time_seconds.max(1)),
             tls: Some(Arc::clone(&tls)),
@@ -184,11 +184,11 @@ impl NameServer {
             }
         };
         let in_hand = Arc::new(Semaphore::new(MAX_PENDING_WRITE_BYTES));
-        let accept = |listener: TcpListener, audience: PortExposure| {
+        let accept = |listener: TcpListener, audience: ListenerNetworkExposure| {
             let processor = Arc::new(NamesrvRequestProcessor {
-                pending_writes: in_hand.clone(),
+                pending_file_write_byte_permits: in_hand.clone(),
                 state: state.clone(),
-                audience,
+                listener_exposure: audience,
                 controller: health.controller.clone(),
             });
             let (server, token) = (server.clone(), shutdown.clone());
@@ -201,8 +201,9 @@ impl NameServer {
         let address = bound
             .or(controller.as_ref().map(|c| c.0))
             .unwrap_or(address);
-        let mut tasks =
-            Vec::from_iter(listener.map(|listener| accept(listener, PortExposure::Internal)));
+        let mut tasks = Vec::from_iter(
+            listener.map(|listener| accept(listener, ListenerNetworkExposure::Internal)),
+        );
         tasks.extend(external.map(|listener| accept(listener, second_port)));
         tasks.push(runtime::task::spawn(
             state.clone().run_unregistrations(waiting, shutdown.clone()),

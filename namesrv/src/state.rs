@@ -10,7 +10,7 @@ use arc_swap::ArcSwap;
 use config::namesrv::{ConfigUpdateError, NamesrvConfig};
 use config::properties::Properties;
 use protocol::{RemotingCommand, request_code as request, response_code as response};
-use remoting::http::ProbeFailure;
+use remoting::http::HealthProbeFailure;
 use remoting::{Connection, LogThrottle, TlsContext};
 use runtime::sync::{Mutex, RwLock};
 use tokio::sync::mpsc;
@@ -20,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 use crate::kv_config::{self, KvConfigManager, read_if_exists, write_atomically};
 use crate::metrics::NamesrvMetrics;
 use crate::route_info::{
-    BrokerRegistration, BrokerUnregistration, ConnectionId, FullRegistrationRequired,
-    MinBrokerIdChanged, RegisterBrokerResult, RouteInfoManager, RouteInfoManagerOptions,
+    BrokerRegistration, BrokerUnregistration, ConnectionId, FullRegistrationRequiredError,
+    MinBrokerIdChangeNotification, RegisterBrokerResult, RouteInfoManager, RouteInfoManagerOptions,
 };
 
 /// Time between the start and the first search for silent brokers, as in upstream's
@@ -41,10 +41,10 @@ pub(crate) struct NamesrvState {
     /// Connections through which brokers registered. They are needed to close those of silent
     /// brokers and to notify members (905).
     broker_connections: Mutex<HashMap<ConnectionId, Weak<Connection>>>,
-    unregistrations: mpsc::Sender<BrokerUnregistration>,
-    registered_once: AtomicBool,
+    unregistration_queue: mpsc::Sender<BrokerUnregistration>,
+    has_any_broker_registered: AtomicBool,
     started: Instant,
-    kv_failure_log: Mutex<LogThrottle>,
+    kv_failure_log_throttle: Mutex<LogThrottle>,
 }
 
 impl NamesrvState {
@@ -64,10 +64,10 @@ impl NamesrvState {
             metrics: NamesrvMetrics::default(),
             tls,
             broker_connections: Mutex::default(),
-            unregistrations,
-            registered_once: AtomicBool::new(false),
+            unregistration_queue: unregistrations,
+            has_any_broker_registered: AtomicBool::new(false),
             started: Instant::now(),
-            kv_failure_log: Mutex::default(),
+            kv_failure_log_throttle: Mutex::default(),
         };
         (Arc::new(state), receiver)
     }
@@ -93,7 +93,7 @@ impl NamesrvState {
         registration: BrokerRegistration,
         connection: &Arc<Connection>,
         config: &NamesrvConfig,
-    ) -> Result<RegisterBrokerResult, FullRegistrationRequired> {
+    ) -> Result<RegisterBrokerResult, FullRegistrationRequiredError> {
         // The connection is stored before the entry, so every entry that can be found has its
         // connection.
         self.broker_connections
@@ -103,14 +103,15 @@ impl NamesrvState {
             self.routes
                 .write()
                 .register(registration, self.options(config), self.now_ms())?;
-        self.registered_once.store(true, Ordering::Release);
-        self.notify_min_broker_id_changed(registered.notice.take());
+        self.has_any_broker_registered
+            .store(true, Ordering::Release);
+        self.notify_min_broker_id_changed(registered.min_broker_id_change.take());
         Ok(registered)
     }
 
     /// Returns `false` when too many unregistrations are waiting.
     pub(crate) fn submit(&self, unregistration: BrokerUnregistration) -> bool {
-        self.unregistrations.try_send(unregistration).is_ok()
+        self.unregistration_queue.try_send(unregistration).is_ok()
     }
 
     pub(crate) fn connection_closed(&self, connection: ConnectionId) {
@@ -142,7 +143,10 @@ impl NamesrvState {
         self.notify_min_broker_id_changed(notices);
     }
 
-    fn notify_min_broker_id_changed(&self, notices: impl IntoIterator<Item = MinBrokerIdChanged>) {
+    fn notify_min_broker_id_changed(
+        &self,
+        notices: impl IntoIterator<Item = MinBrokerIdChangeNotification>,
+    ) {
         if !self.config.load().notify_min_broker_id_changed {
             return;
         }
@@ -190,7 +194,7 @@ impl NamesrvState {
                 u.broker_addr
             );
             let connection = u
-                .owner
+                .closed_connection
                 .and_then(|id| self.broker_connections.lock().get(&id)?.upgrade());
             if let Some(connection) = connection {
                 connection.close();
@@ -239,7 +243,7 @@ impl NamesrvState {
         &self,
         stored: Result<(), kv_config::KvConfigError>,
     ) -> RemotingCommand {
-        let mut outage = self.kv_failure_log.lock();
+        let mut outage = self.kv_failure_log_throttle.lock();
         let Err(error) = stored else {
             if outage.record_success(Instant::now()).is_some() {
                 tracing::info!("the KV tables are saved again");
@@ -282,11 +286,13 @@ impl NamesrvState {
         reply
     }
 
-    pub(crate) fn ready(&self) -> Result<(), ProbeFailure> {
-        if self.registered_once.load(Ordering::Acquire) || self.uptime() >= READY_WITHOUT_BROKERS {
+    pub(crate) fn ready(&self) -> Result<(), HealthProbeFailure> {
+        if self.has_any_broker_registered.load(Ordering::Acquire)
+            || self.uptime() >= READY_WITHOUT_BROKERS
+        {
             return Ok(());
         }
-        Err(ProbeFailure::new("no broker has registered yet"))
+        Err(HealthProbeFailure::new("no broker has registered yet"))
     }
 }
 

@@ -13,7 +13,7 @@ use operator_core::api::{
 };
 use operator_executor::metadata::RemotingMetadataAdmin;
 use operator_executor::{RemotingClusterAdmin, backup_agent};
-use remoting::http::ProbeFailure;
+use remoting::http::HealthProbeFailure;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -192,20 +192,22 @@ struct OperatorHealth {
 }
 
 impl remoting::http::HealthCheck for OperatorHealth {
-    fn live(&self) -> Result<(), ProbeFailure> {
+    fn live(&self) -> Result<(), HealthProbeFailure> {
         Ok(())
     }
 
     // A replica that waits for the Lease counts as ready.
-    fn ready(&self) -> Result<(), ProbeFailure> {
+    fn ready(&self) -> Result<(), HealthProbeFailure> {
         self.started()
     }
 
-    fn started(&self) -> Result<(), ProbeFailure> {
+    fn started(&self) -> Result<(), HealthProbeFailure> {
         if self.started.load(Ordering::Relaxed) {
             Ok(())
         } else {
-            Err(ProbeFailure::new("not connected to the Kubernetes API yet"))
+            Err(HealthProbeFailure::new(
+                "not connected to the Kubernetes API yet",
+            ))
         }
     }
 

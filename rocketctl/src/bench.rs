@@ -104,7 +104,7 @@ impl CommonBenchArgs {
             topic: self.topic.clone(),
             queues: self.queues,
             rotates_queues: self.around,
-            rate: self.rate,
+            requests_per_second: self.rate,
             warmup: Duration::from_secs_f64(self.warmup),
             duration: Duration::from_secs_f64(self.duration),
             broker_pids: self

@@ -10,7 +10,7 @@ use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, S
 use crate::backup::BackupCommand;
 use crate::client::{CliClientCredentials, block_on, connect_as};
 use crate::console::{self, ConsoleArgs};
-use crate::convert::ConvertArgs;
+use crate::convert::ConvertToRocketClusterArgs;
 use crate::global_args::GlobalArgs;
 use crate::local::commands::{
     self, LocalClusterDownArgs, LocalClusterStatusArgs, LocalClusterUpArgs, LocalPodLogsArgs,
@@ -49,7 +49,7 @@ enum Command {
         shell: clap_complete::Shell,
     },
     /// Convert manifests of apache/rocketmq-operator, or StatefulSets, to a RocketCluster
-    Convert(ConvertArgs),
+    Convert(ConvertToRocketClusterArgs),
     /// Convert the store of a stopped DLedger group of Apache RocketMQ
     #[command(subcommand)]
     Store(crate::store::StoreCommand),
@@ -67,7 +67,7 @@ enum Command {
     #[command(subcommand)]
     Broker(admin::broker::BrokerCommand),
     /// Make another member the master of its broker group
-    Promote(admin::failover::PromoteArgs),
+    Promote(admin::failover::PromoteToMasterArgs),
     /// Show stored messages
     #[command(subcommand)]
     Message(admin::message::MessageCommand),
@@ -94,22 +94,22 @@ enum Command {
     Bench(crate::bench::BenchCommand),
     /// Run a name server: `rocketctl mqnamesrv -h`
     #[command(name = "mqnamesrv", disable_help_flag = true)]
-    NameServer(#[command(flatten)] PassthroughArgs),
+    NameServer(#[command(flatten)] MulticallPassthroughArgs),
     /// Run a controller without a name server: `rocketctl mqcontroller -c FILE`
     #[command(name = "mqcontroller", disable_help_flag = true)]
-    Controller(#[command(flatten)] PassthroughArgs),
+    Controller(#[command(flatten)] MulticallPassthroughArgs),
     /// Run a broker: `rocketctl mqbroker -h`
     #[command(name = "mqbroker", disable_help_flag = true)]
-    Mqbroker(#[command(flatten)] PassthroughArgs),
+    Mqbroker(#[command(flatten)] MulticallPassthroughArgs),
     /// Run mqadmin's commands, with the same options and output: `rocketctl mqadmin -h`
     #[command(name = "mqadmin", visible_alias = "admin", disable_help_flag = true)]
-    Mqadmin(#[command(flatten)] PassthroughArgs),
+    Mqadmin(#[command(flatten)] MulticallPassthroughArgs),
     /// Manage clusters in Kubernetes, also as `kubectl rocket`: `rocketctl kubectl-rocket -h`
     #[command(name = "kubectl-rocket", disable_help_flag = true)]
-    Plugin(#[command(flatten)] PassthroughArgs),
+    Plugin(#[command(flatten)] MulticallPassthroughArgs),
     /// Stop all name servers or brokers on this machine: `rocketctl mqshutdown namesrv|broker`
     #[command(name = "mqshutdown", disable_help_flag = true)]
-    Shutdown(#[command(flatten)] PassthroughArgs),
+    Shutdown(#[command(flatten)] MulticallPassthroughArgs),
 }
 
 impl Command {
@@ -133,7 +133,7 @@ impl Command {
 /// Only needed for the list of commands: [`MulticallProgram::pick`] handles these commands before
 /// the command line is parsed.
 #[derive(Args, Debug)]
-struct PassthroughArgs {
+struct MulticallPassthroughArgs {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
     _args: Vec<String>,
 }
@@ -215,7 +215,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     // without an access key, to verify the operator's requests.
     if !matches!(cli.command, Command::Backup(_) | Command::Completion { .. }) {
         connect_as(CliClientCredentials {
-            prefers_local: matches!(cli.command, Command::Up(_) | Command::Status(_)),
+            prefers_local_credentials: matches!(cli.command, Command::Up(_) | Command::Status(_)),
             ..global.identity()?
         });
     }

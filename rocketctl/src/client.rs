@@ -19,11 +19,11 @@ pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 #[derive(Clone, Default)]
 pub(crate) struct CliClientCredentials {
     /// What the user says.
-    pub(crate) explicit: ClientConfig,
+    pub(crate) user_supplied_config: ClientConfig,
     /// The local clusters, whose users and certificates need not be given.
     pub(crate) local_clusters: Option<LocalClustersRootDir>,
     /// Those count even if others are given: the command manages these clusters.
-    pub(crate) prefers_local: bool,
+    pub(crate) prefers_local_credentials: bool,
 }
 
 static IDENTITY: Mutex<Option<CliClientCredentials>> = Mutex::new(None);
@@ -39,9 +39,9 @@ pub(crate) fn client(servers: &str) -> ClientConfig {
     let access = identity
         .local_clusters
         .and_then(|root| access_to(&root, servers));
-    let mut config = identity.explicit;
+    let mut config = identity.user_supplied_config;
     if let Some(access) = access {
-        if identity.prefers_local {
+        if identity.prefers_local_credentials {
             (config.credentials, config.tls) = (None, None);
         }
         if let Err(error) = access.complete(&mut config) {

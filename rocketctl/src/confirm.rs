@@ -7,7 +7,7 @@ use clap::Args;
 
 /// What a command is about to do to messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MessageLossKind {
+pub(crate) enum MessageLossToConfirm {
     /// They stay stored, but consumers do not get them. This is easily done by mistake, so a script
     /// must say `--yes`.
     Hidden,
@@ -29,21 +29,21 @@ impl ConfirmArgs {
             return Ok(());
         }
         self.confirm(
-            MessageLossKind::Deleted,
+            MessageLossToConfirm::Deleted,
             "Acknowledged messages may be lost",
         )
     }
 
     /// Fails unless the command may go ahead. Call it before the first change. `effect` is a
     /// sentence without its period.
-    pub(crate) fn confirm(&self, loss: MessageLossKind, effect: &str) -> Result<()> {
+    pub(crate) fn confirm(&self, loss: MessageLossToConfirm, effect: &str) -> Result<()> {
         if self.yes {
             return Ok(());
         }
         let input = std::io::stdin();
         if !input.is_terminal() {
             ensure!(
-                loss == MessageLossKind::Deleted,
+                loss == MessageLossToConfirm::Deleted,
                 "{effect}. Nothing was changed; add --yes to do it"
             );
             return Ok(());

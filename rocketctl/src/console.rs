@@ -63,7 +63,7 @@ pub(crate) fn default_address() -> SocketAddr {
 
 /// A port that is open already, so that nobody learns too late that it is in use.
 pub(crate) struct ConsoleServer {
-    listener: listen::BoundListener,
+    listener: listen::UnregisteredTcpListener,
     address: SocketAddr,
     settings: console::ConsoleSettings,
 }
@@ -107,7 +107,7 @@ impl ConsoleServer {
             connect_timeout: CONNECT_TIMEOUT,
             ..crate::client::client(name_servers)
         };
-        if self.settings.requires_sign_in && self.settings.proxy.is_none() {
+        if self.settings.requires_sign_in && self.settings.auth_proxy.is_none() {
             // People bring their own users.
             config.credentials = None;
         }
@@ -142,10 +142,10 @@ pub(crate) fn run(name_servers: &str, args: &ConsoleArgs) -> Result<()> {
     let settings = console::ConsoleSettings {
         allow_changes: args.allow_changes,
         requires_sign_in: args.sign_in || args.user_header.is_some(),
-        proxy: args
+        auth_proxy: args
             .user_header
             .clone()
-            .map(|header| console::AuthProxy::new(header, args.proxy.clone())),
+            .map(|header| console::AuthProxySettings::new(header, args.proxy.clone())),
         allowed_hosts: args.hosts.iter().cloned().collect(),
         path_prefix: args.path.clone().unwrap_or_default(),
         ..console::ConsoleSettings::default()

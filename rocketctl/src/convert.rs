@@ -18,13 +18,13 @@ use crate::manifest;
 use crate::output::print;
 
 #[derive(Args, Debug)]
-pub(crate) struct ConvertArgs {
+pub(crate) struct ConvertToRocketClusterArgs {
     /// Files with the old objects and their ConfigMaps, as `kubectl get -o yaml` writes them
     #[arg(short = 'f', long = "file", value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
 }
 
-pub(crate) fn run(args: &ConvertArgs) -> Result<()> {
+pub(crate) fn run(args: &ConvertToRocketClusterArgs) -> Result<()> {
     let mut objects = Vec::new();
     for file in &args.files {
         let text = manifest::read(file)?;
@@ -39,13 +39,13 @@ pub(crate) fn run(args: &ConvertArgs) -> Result<()> {
 
 /// A RocketCluster, and what it cannot take over.
 #[derive(Debug)]
-struct ConvertedCluster {
+struct ConvertedRocketClusterManifest {
     cluster: Value,
     /// Sentences.
     warnings: Vec<String>,
 }
 
-impl ConvertedCluster {
+impl ConvertedRocketClusterManifest {
     fn text(&self) -> Result<String> {
         let mut text = String::from(
             "---\n# Made by `rocketctl convert`. The messages are still in the old volumes; docs/migration.md says how to move them.\n",
@@ -63,7 +63,7 @@ impl ConvertedCluster {
 
 const OLD_GROUP: &str = "rocketmq.apache.org/";
 
-fn convert(objects: &[Value]) -> Result<Vec<ConvertedCluster>> {
+fn convert(objects: &[Value]) -> Result<Vec<ConvertedRocketClusterManifest>> {
     let of_old_operator = |kind: &str| -> Vec<&Value> {
         let is_it = |o: &&Value| {
             let group = o["apiVersion"].as_str().unwrap_or_default();
@@ -72,7 +72,7 @@ fn convert(objects: &[Value]) -> Result<Vec<ConvertedCluster>> {
         objects.iter().filter(is_it).collect()
     };
     let name_service = of_old_operator("NameService").first().copied();
-    let mut converted: Vec<ConvertedCluster> = of_old_operator("Broker")
+    let mut converted: Vec<ConvertedRocketClusterManifest> = of_old_operator("Broker")
         .into_iter()
         .map(|broker| convert_broker(broker, name_service, objects))
         .collect();
@@ -140,23 +140,23 @@ const CONTROLLER_KEYS: [&str; 6] = [
 
 /// What is known of the old brokers, whoever ran them.
 #[derive(Default)]
-struct ClusterToConvert<'a> {
+struct LegacyClusterToConvert<'a> {
     name: String,
-    broker_groups: i64,
-    slaves: i64,
+    broker_group_count: i64,
+    slaves_per_broker_group: i64,
     election: MasterElectionMode,
     /// The old operator says SYNC or ASYNC, and otherwise the files do.
-    waits_for_slaves: Option<bool>,
+    is_sync_replication: Option<bool>,
     /// Text of broker.conf.
     broker_confs: Vec<&'a str>,
     warnings: Vec<String>,
 }
 
-impl ClusterToConvert<'_> {
+impl LegacyClusterToConvert<'_> {
     /// The spec without what only one source has.
     fn spec(&mut self) -> Map<String, Value> {
         let mut config = Map::new();
-        let mut waits = self.waits_for_slaves;
+        let mut waits = self.is_sync_replication;
         for file in &self.broker_confs {
             let Ok(properties) = Properties::parse(file.as_bytes()) else {
                 self.warnings
@@ -172,7 +172,7 @@ impl ClusterToConvert<'_> {
             }
         }
         let mut failover = None;
-        let (mode, replicas) = match (self.election, self.slaves) {
+        let (mode, replicas) = match (self.election, self.slaves_per_broker_group) {
             (MasterElectionMode::Controller, slaves) => {
                 let (mode, settings) = self.failover(&mut config, waits == Some(true));
                 failover = Some(settings);
@@ -193,13 +193,12 @@ impl ClusterToConvert<'_> {
                 }
                 ("dledger", members)
             }
-            (MasterElectionMode::None, 0) if self.broker_groups == 1 => ("single-master", 1),
+            (MasterElectionMode::None, 0) if self.broker_group_count == 1 => ("single-master", 1),
             (MasterElectionMode::None, 0) => ("multi-master", 1),
             (MasterElectionMode::None, slaves) if waits == Some(true) => ("2m-2s-sync", slaves + 1),
             (MasterElectionMode::None, slaves) => ("2m-2s-async", slaves + 1),
         };
-        let broker =
-            json!({"groups": self.broker_groups, "replicasPerGroup": replicas, "config": config});
+        let broker = json!({"groups": self.broker_group_count, "replicasPerGroup": replicas, "config": config});
         let mut spec = Map::new();
         spec.insert("mode".to_owned(), mode.into());
         spec.insert("broker".to_owned(), broker);
@@ -234,7 +233,7 @@ impl ClusterToConvert<'_> {
         ("2m-2s-sync", json!({"dataDurability": durability}))
     }
 
-    fn converted(self, mut spec: Map<String, Value>) -> ConvertedCluster {
+    fn converted(self, mut spec: Map<String, Value>) -> ConvertedRocketClusterManifest {
         let mut warnings = self.warnings;
         if self.election == MasterElectionMode::Controller {
             let before = spec.get("nameServer").map_or(0, |n| number(&n["replicas"]));
@@ -258,7 +257,7 @@ impl ClusterToConvert<'_> {
             "metadata": {"name": name},
             "spec": spec,
         });
-        ConvertedCluster { cluster, warnings }
+        ConvertedRocketClusterManifest { cluster, warnings }
     }
 }
 
@@ -346,18 +345,18 @@ fn convert_broker(
     broker: &Value,
     name_service: Option<&Value>,
     objects: &[Value],
-) -> ConvertedCluster {
+) -> ConvertedRocketClusterManifest {
     let (name, spec) = (name_of(broker), &broker["spec"]);
-    let mut old = ClusterToConvert {
+    let mut old = LegacyClusterToConvert {
         name: name.to_owned(),
-        broker_groups: number(&spec["size"]).max(1),
-        slaves: number(&spec["replicaPerGroup"]),
+        broker_group_count: number(&spec["size"]).max(1),
+        slaves_per_broker_group: number(&spec["replicaPerGroup"]),
         election: match spec["clusterMode"].as_str() {
             Some("CONTROLLER") => MasterElectionMode::Controller,
             _ => MasterElectionMode::None,
         },
-        waits_for_slaves: spec["replicationMode"].as_str().map(|mode| mode == "SYNC"),
-        ..ClusterToConvert::default()
+        is_sync_replication: spec["replicationMode"].as_str().map(|mode| mode == "SYNC"),
+        ..LegacyClusterToConvert::default()
     };
     old.broker_confs = files_of(&spec["volumes"], objects, &mut old.warnings);
     let mut new = old.spec();
@@ -407,7 +406,7 @@ fn files_of<'a>(volumes: &Value, objects: &'a [Value], lost: &mut Vec<String>) -
 
 /// StatefulSets that run Apache's programs: those with masters, those with slaves, and the name
 /// servers.
-fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
+fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedRocketClusterManifest> {
     let runs = |program: &str| -> Vec<&Value> {
         let is_it = |o: &&Value| {
             let containers = o["spec"]["template"]["spec"]["containers"].to_string();
@@ -417,9 +416,9 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
     };
     let brokers = runs("mqbroker");
     let first = *brokers.first()?;
-    let mut old = ClusterToConvert {
+    let mut old = LegacyClusterToConvert {
         name: name_of(first).to_owned(),
-        ..ClusterToConvert::default()
+        ..LegacyClusterToConvert::default()
     };
     let mut names = BTreeSet::new();
     for set in brokers {
@@ -450,10 +449,10 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
         if old.election == MasterElectionMode::None
             && value("brokerRole").as_deref() == Some("SLAVE")
         {
-            old.slaves += replicas;
+            old.slaves_per_broker_group += replicas;
             continue;
         }
-        old.broker_groups += replicas;
+        old.broker_group_count += replicas;
         if let Some(name) = value("brokerName").filter(|name| names.insert(name.clone())) {
             old.warnings.push(format!("the broker name {name} becomes {}-0 and so on: consumers of the old brokers' last messages need the old cluster until they have read them", name_of(first)));
         }
@@ -464,11 +463,14 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
     if old.election != MasterElectionMode::None {
         // The members of a group are in one StatefulSet or in several, and have the same name.
         let groups = i64::try_from(names.len()).unwrap_or(1).max(1);
-        (old.broker_groups, old.slaves) =
-            (groups, (old.broker_groups + old.slaves - groups).max(0));
+        (old.broker_group_count, old.slaves_per_broker_group) = (
+            groups,
+            (old.broker_group_count + old.slaves_per_broker_group - groups).max(0),
+        );
     }
-    old.broker_groups = old.broker_groups.max(1);
-    old.slaves = (old.slaves + old.broker_groups - 1) / old.broker_groups;
+    old.broker_group_count = old.broker_group_count.max(1);
+    old.slaves_per_broker_group =
+        (old.slaves_per_broker_group + old.broker_group_count - 1) / old.broker_group_count;
     let mut new = old.spec();
     add(
         &mut new,
@@ -502,7 +504,7 @@ fn add_from_stateful_set(spec: &mut Map<String, Value>, part: &str, set: &Value)
 }
 
 /// Takes out of `config` what the operator refuses, with its reason.
-fn remove_rejected_keys(converted: &mut ConvertedCluster) {
+fn remove_rejected_keys(converted: &mut ConvertedRocketClusterManifest) {
     const CONFIG: &str = "spec.broker.config.";
     let Ok(cluster) = serde_json::from_value(converted.cluster.clone()) else {
         let sentence = "a field has an unexpected type: `rocketctl up` names it";
@@ -525,7 +527,7 @@ fn remove_rejected_keys(converted: &mut ConvertedCluster) {
 mod tests {
     use super::*;
 
-    pub(super) fn converted(text: &str) -> ConvertedCluster {
+    pub(super) fn converted(text: &str) -> ConvertedRocketClusterManifest {
         let objects = manifest::objects(text).unwrap();
         let mut all = convert(&objects).unwrap();
         assert_eq!(all.len(), 1);
@@ -537,7 +539,7 @@ mod tests {
 
     #[test]
     fn a_cluster_of_the_old_operator() {
-        let ConvertedCluster { cluster, warnings } =
+        let ConvertedRocketClusterManifest { cluster, warnings } =
             converted(include_str!("../tests/convert/rocketmq-operator.yaml"));
         assert_eq!(
             cluster["spec"],
@@ -567,7 +569,7 @@ mod tests {
 
     #[test]
     fn stateful_sets_with_masters_and_slaves() {
-        let ConvertedCluster { cluster, warnings } =
+        let ConvertedRocketClusterManifest { cluster, warnings } =
             converted(include_str!("../tests/convert/stateful-sets.yaml"));
         assert_eq!(
             cluster["spec"],

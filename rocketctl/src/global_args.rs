@@ -77,10 +77,10 @@ impl GlobalArgs {
     /// As whom this call connects to servers. Those of local clusters need no options.
     pub(crate) fn identity(&self) -> anyhow::Result<CliClientCredentials> {
         Ok(CliClientCredentials {
-            explicit: self.client()?,
+            user_supplied_config: self.client()?,
             // Without a home directory there are no local clusters.
             local_clusters: self.data_root().ok(),
-            prefers_local: false,
+            prefers_local_credentials: false,
         })
     }
 

@@ -32,7 +32,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::client::admin;
-use crate::confirm::{ConfirmArgs, MessageLossKind};
+use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
 use crate::output::{OutputFormat, sanitize, time};
 use crate::time_args::{duration, now_ms};
 
@@ -210,26 +210,26 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
     }
     let mut sender = CliProducer {
         pinned_queue,
-        first_queue: usize::try_from(now_ms()).unwrap_or(0),
+        first_queue_index: usize::try_from(now_ms()).unwrap_or(0),
         admin,
         args,
-        queues,
+        queues_with_master_address: queues,
         extra_properties,
-        sent: 0,
-        not_ok_by_status: BTreeMap::new(),
+        sent_count: 0,
+        not_send_ok_count_by_status: BTreeMap::new(),
         route_fetched_at: Instant::now(),
     };
     let done = sender.send_all().await;
-    let failed: u64 = sender.not_ok_by_status.values().sum();
+    let failed: u64 = sender.not_send_ok_count_by_status.values().sum();
     if args.quiet {
-        say!("{}", sender.sent - failed);
+        say!("{}", sender.sent_count - failed);
     }
     done?;
     ensure!(
         failed == 0,
         "{failed} of {} messages were stored but not acknowledged, so they can be lost: {}",
-        sender.sent,
-        Vec::from_iter(sender.not_ok_by_status.into_keys()).join(", ")
+        sender.sent_count,
+        Vec::from_iter(sender.not_send_ok_count_by_status.into_keys()).join(", ")
     );
     Ok(())
 }
@@ -237,17 +237,17 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
 struct CliProducer<'a> {
     admin: AdminClient,
     args: &'a SendArgs,
-    queues: Vec<(MessageQueue, String)>,
+    queues_with_master_address: Vec<(MessageQueue, String)>,
     /// The queue of `--message-group` or `--lite-topic`. It stays when the route changes, to keep
     /// the order.
     pinned_queue: Option<MessageQueue>,
     /// Index of the first message's queue, modulo the number of queues.
-    first_queue: usize,
+    first_queue_index: usize,
     extra_properties: BTreeMap<String, String>,
-    sent: u64,
+    sent_count: u64,
     /// How many of these have each status other than `SEND_OK`. They are stored, so to send them
     /// again would duplicate them.
-    not_ok_by_status: BTreeMap<&'static str, u64>,
+    not_send_ok_count_by_status: BTreeMap<&'static str, u64>,
     route_fetched_at: Instant,
 }
 
@@ -285,7 +285,7 @@ impl CliProducer<'_> {
 
     async fn send_one(&mut self, body: &[u8]) -> Result<()> {
         let args = self.args;
-        let unique = unique_id(self.sent);
+        let unique = unique_id(self.sent_count);
         let mut properties = Vec::new();
         if let Some((name, value)) = &args.delay {
             push_property(&mut properties, name, value.as_bytes());
@@ -306,8 +306,8 @@ impl CliProducer<'_> {
         // The queues are used in turn, beginning with a different one for each call. If a broker
         // refuses, the next broker gets the message.
         let start = self
-            .first_queue
-            .wrapping_add(usize::try_from(self.sent).unwrap_or(0));
+            .first_queue_index
+            .wrapping_add(usize::try_from(self.sent_count).unwrap_or(0));
         // Brokers come and go, and masters change.
         let is_new = self.route_fetched_at.elapsed() >= ROUTE_REFRESH_INTERVAL
             && self.refresh_route().await.is_ok();
@@ -317,9 +317,12 @@ impl CliProducer<'_> {
             }
             offered => offered?,
         };
-        self.sent += 1;
+        self.sent_count += 1;
         if !sent.is_acknowledged() {
-            *self.not_ok_by_status.entry(sent.status).or_default() += 1;
+            *self
+                .not_send_ok_count_by_status
+                .entry(sent.status)
+                .or_default() += 1;
         }
         if args.quiet {
             return Ok(());
@@ -351,7 +354,10 @@ impl CliProducer<'_> {
         let mut failure = anyhow::anyhow!("nothing was sent");
         let (start, most) = match &self.pinned_queue {
             Some(pinned) => {
-                let index = self.queues.iter().position(|(queue, _)| queue == pinned);
+                let index = self
+                    .queues_with_master_address
+                    .iter()
+                    .position(|(queue, _)| queue == pinned);
                 let gone = || {
                     format!(
                         "the message group's queue on {} is not writable",
@@ -362,7 +368,7 @@ impl CliProducer<'_> {
             }
             None => (start, usize::MAX),
         };
-        for (queue, address) in attempts(&self.queues, start).take(most) {
+        for (queue, address) in attempts(&self.queues_with_master_address, start).take(most) {
             match send_to(admin, group, queue, address, properties, body).await {
                 Ok(sent) => return Ok((queue.clone(), sent)),
                 Err(error) => failure = error.into(),
@@ -372,7 +378,7 @@ impl CliProducer<'_> {
     }
 
     async fn refresh_route(&mut self) -> Result<()> {
-        self.queues = writable_queues(&self.admin, &self.args.topic).await?;
+        self.queues_with_master_address = writable_queues(&self.admin, &self.args.topic).await?;
         self.route_fetched_at = Instant::now();
         Ok(())
     }
@@ -435,7 +441,7 @@ struct CliConsumer {
     client_id: String,
     expression: String,
     tags: BTreeSet<String>,
-    from_first: bool,
+    starts_from_first_offset: bool,
 }
 
 /// A message of a queue's task.
@@ -456,7 +462,8 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         .collect();
     if let Some(group) = args.group.as_ref().filter(|_| !tags.is_empty()) {
         let effect = format!("The group {group} will skip messages with other tags");
-        args.confirm.confirm(MessageLossKind::Hidden, &effect)?;
+        args.confirm
+            .confirm(MessageLossToConfirm::Hidden, &effect)?;
     }
     // What a group has not read in its other queues must not be skipped.
     let from_first = match &args.group {
@@ -475,7 +482,7 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
             args.tags.clone()
         },
         tags,
-        from_first,
+        starts_from_first_offset: from_first,
     });
     // A topic that does not exist yet may be created later. If the command does not wait for
     // messages, it is a mistake.
@@ -675,7 +682,7 @@ impl CliConsumer {
             group_name: self.group.clone(),
             consume_type: ConsumeType::ConsumePassively,
             message_model: MessageModel::Clustering,
-            consume_from_where: if self.from_first {
+            consume_from_where: if self.starts_from_first_offset {
                 ConsumeFromWhere::ConsumeFromFirstOffset
             } else {
                 ConsumeFromWhere::ConsumeFromLastOffset
@@ -721,7 +728,7 @@ impl CliConsumer {
         {
             return Ok(stored);
         }
-        let first = if self.from_first {
+        let first = if self.starts_from_first_offset {
             self.admin
                 .min_offset(address, &queue.topic, queue.queue_id)
                 .await?

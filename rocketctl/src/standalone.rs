@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use admin::{AdminClient, TopicPatch, attribute_patch};
+use admin::{AdminClient, TopicConfigPatch, attribute_patch};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use broker::{Broker, BrokerConfig, BrokerSettings};
 use clap::Args;
@@ -22,7 +22,7 @@ use namesrv::{NameServer, NamesrvConfig};
 use parking_lot::Mutex;
 use protocol::body::SubscriptionGroupConfig;
 use remoting::RemotingClient;
-use remoting::http::{ProbeFailure, ReadinessProbe};
+use remoting::http::{HealthProbeFailure, ReadinessProbe};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::admin::topic::{check_name, default_config};
@@ -45,7 +45,7 @@ pub(crate) struct StandaloneArgs {
     /// Create this topic; may be repeated. TYPE is the kind of messages that gRPC clients send to
     /// it: NORMAL (for a new topic: the default), FIFO, DELAY, TRANSACTION, PRIORITY, LITE or MIXED
     #[arg(short = 't', long = "topic", value_name = "NAME[:TYPE]", value_delimiter = ',', value_parser = topic)]
-    topics: Vec<(String, TopicPatch)>,
+    topics: Vec<(String, TopicConfigPatch)>,
     /// Number of queues of these topics (for a new topic: 8)
     #[arg(short = 'q', long)]
     queues: Option<u16>,
@@ -72,8 +72,8 @@ pub(crate) struct StandaloneArgs {
 }
 
 /// The broker checks the type.
-fn topic(text: &str) -> Result<(String, TopicPatch)> {
-    let (mut name, mut patch) = (text, TopicPatch::default());
+fn topic(text: &str) -> Result<(String, TopicConfigPatch)> {
+    let (mut name, mut patch) = (text, TopicConfigPatch::default());
     if let Some((before, kind)) = text.split_once(':') {
         name = before;
         patch.attributes = BTreeMap::from([(MESSAGE_TYPE.to_owned(), kind.to_owned())]);
@@ -112,7 +112,7 @@ struct AdvertisedBrokerAddresses {
     configured: Option<String>,
     /// What the readiness requests of these hosts have said, the oldest first. So a host can
     /// mislead only its own clients.
-    learned_by_client_ip: Mutex<VecDeque<(IpAddr, String)>>,
+    address_by_client_ip: Mutex<VecDeque<(IpAddr, String)>>,
     is_ready: AtomicBool,
 }
 
@@ -122,7 +122,7 @@ impl AdvertisedBrokerAddresses {
         // A command inside the container may not reach the published port.
         let configured = self.configured.clone().filter(|_| !client.is_loopback());
         configured.or_else(|| {
-            let learned = self.learned_by_client_ip.lock();
+            let learned = self.address_by_client_ip.lock();
             let found = learned.iter().find(|(host, _)| *host == client);
             found.map(|(_, endpoint)| endpoint.clone())
         })
@@ -130,9 +130,9 @@ impl AdvertisedBrokerAddresses {
 }
 
 impl ReadinessProbe for AdvertisedBrokerAddresses {
-    fn ready(&self, client: IpAddr, endpoint: Option<String>) -> Result<(), ProbeFailure> {
+    fn ready(&self, client: IpAddr, endpoint: Option<String>) -> Result<(), HealthProbeFailure> {
         if let Some(endpoint) = endpoint {
-            let mut learned = self.learned_by_client_ip.lock();
+            let mut learned = self.address_by_client_ip.lock();
             learned.retain(|(host, _)| *host != client);
             if learned.len() == MAX_CLIENT_HOSTS {
                 learned.pop_front();
@@ -142,7 +142,7 @@ impl ReadinessProbe for AdvertisedBrokerAddresses {
         if self.is_ready.load(Ordering::Acquire) {
             Ok(())
         } else {
-            Err(ProbeFailure::new("starting or stopping"))
+            Err(HealthProbeFailure::new("starting or stopping"))
         }
     }
 }
@@ -176,12 +176,13 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
         SocketAddr::new(settings.bind_address, args.console_port),
         console::ConsoleSettings {
             allow_changes: true,
-            requires_sign_in: settings.raw.acl_enable || settings.raw.authentication_enabled,
+            requires_sign_in: settings.raw_config.acl_enable
+                || settings.raw_config.authentication_enabled,
             ..console::ConsoleSettings::default()
         },
     )?;
     let name_server = start_name_server(args, &settings, Arc::clone(&ports)).await?;
-    settings.raw.namesrv_addr = reachable(name_server.address()).to_string();
+    settings.raw_config.namesrv_addr = reachable(name_server.address()).to_string();
     settings.readiness = Some(Arc::clone(&ports) as _);
     let broker = Broker::start(settings).await?;
 
@@ -224,7 +225,7 @@ async fn start_name_server(
         http_port: 0,
         kv_config_path: args.dir.join("namesrv/kvConfig.json"),
         config_store_path: args.dir.join("namesrv/namesrv.properties"),
-        tls_config_file: broker.raw.tls_config_file.clone(),
+        tls_config_file: broker.raw_config.tls_config_file.clone(),
         tls_options: broker.tls_options.clone(),
         ..NamesrvConfig::default()
     };
@@ -253,7 +254,9 @@ async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Res
         .context("the broker cannot register with the name server")?;
     let address = reachable(node.listen_address()).to_string();
     let mut client = crate::client::client(&address);
-    client.credentials = client.credentials.or(node.settings.credentials.clone());
+    client.credentials = client
+        .credentials
+        .or(node.settings.inner_client_credentials.clone());
     let admin = AdminClient::new(
         RemotingClient::new(client),
         node.config().namesrv_addr.clone(),
@@ -279,10 +282,10 @@ async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Res
     for (name, patch) in &args.topics {
         let mut default = default_config(name);
         default.attributes = BTreeMap::from([(MESSAGE_TYPE.to_owned(), "NORMAL".to_owned())]);
-        let patch = TopicPatch {
+        let patch = TopicConfigPatch {
             read_queues: args.queues.map(i32::from),
             write_queues: args.queues.map(i32::from),
-            keeps_read_queues: true,
+            never_shrinks_read_queues: true,
             ..patch.clone()
         };
         let created = async {

@@ -52,7 +52,7 @@ pub(crate) struct ConvertDledgerArgs {
 struct DLedgerLogEnd {
     member_id: String,
     /// Term and index; `None` if the store is lost.
-    last_entry: Option<(u64, u64)>,
+    last_term_and_index: Option<(u64, u64)>,
 }
 
 impl FromStr for DLedgerLogEnd {
@@ -69,7 +69,7 @@ impl FromStr for DLedgerLogEnd {
             let member_id = member.to_owned();
             Some(Self {
                 member_id,
-                last_entry,
+                last_term_and_index: last_entry,
             })
         };
         parse().context("expected MEMBER=TERM:INDEX or MEMBER=lost, for example n1=3:1207")
@@ -78,7 +78,7 @@ impl FromStr for DLedgerLogEnd {
 
 impl fmt::Display for DLedgerLogEnd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.last_entry {
+        match self.last_term_and_index {
             Some((term, index)) => write!(f, "{}={term}:{index}", self.member_id),
             None => write!(f, "{}={LOST}", self.member_id),
         }
@@ -86,14 +86,14 @@ impl fmt::Display for DLedgerLogEnd {
 }
 
 /// A stopped member, as its configuration file describes it.
-struct JavaDLedgerMember {
+struct StoppedJavaDLedgerBroker {
     store: JavaDLedgerStore,
-    end: DLedgerLogEnd,
+    log_end: DLedgerLogEnd,
     /// The ids of all members of its group.
     peer_ids: BTreeSet<String>,
 }
 
-impl JavaDLedgerMember {
+impl StoppedJavaDLedgerBroker {
     /// The file is read without our table of keys, because it may have values that only the Java
     /// broker supports.
     fn open(file: &Path) -> Result<Self> {
@@ -130,11 +130,11 @@ impl JavaDLedgerMember {
         let last = store.last_entry();
         let end = DLedgerLogEnd {
             member_id: member.to_owned(),
-            last_entry: Some((last.term, last.index)),
+            last_term_and_index: Some((last.term, last.index)),
         };
         Ok(Self {
             store,
-            end,
+            log_end: end,
             peer_ids,
         })
     }
@@ -143,15 +143,15 @@ impl JavaDLedgerMember {
 pub(crate) fn run(command: &StoreCommand) -> Result<()> {
     match command {
         StoreCommand::InspectDledger(args) => {
-            let mut member = JavaDLedgerMember::open(&args.config)?;
+            let mut member = StoppedJavaDLedgerBroker::open(&args.config)?;
             for loss in member.store.losses()? {
                 eprintln!("warning: {loss}");
             }
             if member.store.is_damaged()? {
                 // It does not show what this member has acknowledged.
-                member.end.last_entry = None;
+                member.log_end.last_term_and_index = None;
             }
-            say!("{}", member.end);
+            say!("{}", member.log_end);
             Ok(())
         }
         StoreCommand::ConvertDledger(args) => convert(args),
@@ -159,11 +159,11 @@ pub(crate) fn run(command: &StoreCommand) -> Result<()> {
 }
 
 fn convert(args: &ConvertDledgerArgs) -> Result<()> {
-    let JavaDLedgerMember {
+    let StoppedJavaDLedgerBroker {
         store,
-        end,
+        log_end: end,
         peer_ids,
-    } = JavaDLedgerMember::open(&args.broker.config)?;
+    } = StoppedJavaDLedgerBroker::open(&args.broker.config)?;
     let mut losses = store.losses()?;
     losses.extend(check_most_recent(&end, &peer_ids, &args.others)?);
     ensure!(
@@ -184,7 +184,9 @@ fn convert(args: &ConvertDledgerArgs) -> Result<()> {
         end.member_id
     );
     let disk = RealDisk.usage(&args.to);
-    if disk.total.saturating_sub(disk.free) > disk.total / 100 * DISK_WARNING_PERCENT {
+    if disk.total_bytes.saturating_sub(disk.free_bytes)
+        > disk.total_bytes / 100 * DISK_WARNING_PERCENT
+    {
         eprintln!(
             "warning: its disk is more than {DISK_WARNING_PERCENT} % full. Make room first, because a broker deletes its oldest messages when the disk gets full"
         );
@@ -199,15 +201,15 @@ fn check_most_recent(
     group: &BTreeSet<String>,
     others: &[DLedgerLogEnd],
 ) -> Result<Option<String>> {
-    let mut ends = BTreeMap::from([(&own.member_id, own.last_entry)]);
+    let mut ends = BTreeMap::from([(&own.member_id, own.last_term_and_index)]);
     for other in others {
         ensure!(
             group.contains(&other.member_id),
             "--other {other}: dLegerPeers has no such member"
         );
-        let before = ends.insert(&other.member_id, other.last_entry);
+        let before = ends.insert(&other.member_id, other.last_term_and_index);
         ensure!(
-            before.is_none_or(|before| before == other.last_entry),
+            before.is_none_or(|before| before == other.last_term_and_index),
             "--other {other}: the log of this member ends elsewhere"
         );
     }
@@ -217,8 +219,8 @@ fn check_most_recent(
              and give its output with --other (or --other {missing}={LOST} if its store is gone)"
         );
     }
-    let best = others.iter().max_by_key(|other| other.last_entry);
-    if let Some(best) = best.filter(|best| best.last_entry > own.last_entry) {
+    let best = others.iter().max_by_key(|other| other.last_term_and_index);
+    if let Some(best) = best.filter(|best| best.last_term_and_index > own.last_term_and_index) {
         bail!(
             "{own} is behind {best}: convert {} instead of this member",
             best.member_id

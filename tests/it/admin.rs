@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use admin::{MessageKeyKind, MessageQuery};
+use admin::{MessageKeyKind, MessageKeyQuery};
 use harness::{TestCluster, eventually, send_request};
 use protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
 use protocol::header::SendMessageResponseHeader;
@@ -101,7 +101,7 @@ async fn topics_groups_and_messages_are_administered() {
     assert_eq!(messages[1].properties["KEYS"], "k2");
     let id = MessageId::parse(&second.msg_id).unwrap();
     let viewed = admin
-        .view_message(broker, id.offset)
+        .view_message(broker, id.phy_offset)
         .await
         .unwrap()
         .unwrap();
@@ -110,7 +110,7 @@ async fn topics_groups_and_messages_are_administered() {
         let found = admin
             .query_message(
                 broker,
-                &MessageQuery::new("Orders", MessageKeyKind::Key, "k1", 32),
+                &MessageKeyQuery::new("Orders", MessageKeyKind::Key, "k1", 32),
             )
             .await
             .unwrap();
@@ -121,7 +121,7 @@ async fn topics_groups_and_messages_are_administered() {
     let by_unique_key = admin
         .query_message(
             broker,
-            &MessageQuery::new("Orders", MessageKeyKind::UniqueKey, "Uk2", 32),
+            &MessageKeyQuery::new("Orders", MessageKeyKind::UniqueKey, "Uk2", 32),
         )
         .await
         .unwrap();

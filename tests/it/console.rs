@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use admin::{AdminClient, publish_queues, send_to};
-use config::key::Redacted;
+use config::key::RedactedString;
 use harness::{TIMEOUT, TestCluster, eventually};
 use protocol::body::{
     CreateTopicListRequestBody, PERM_READ, PERM_WRITE, RegisterBrokerBody, SubscriptionGroupConfig,
@@ -314,7 +314,7 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
         config.authentication_enabled = true;
         config.authorization_enabled = true;
         config.init_authentication_user =
-            Redacted(r#"{"username":"root","password":"secret"}"#.to_owned());
+            RedactedString(r#"{"username":"root","password":"secret"}"#.to_owned());
     })
     .await;
     let broker = rig.broker_address();
@@ -388,7 +388,7 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
 
     // Somebody has signed in at a proxy, which sends the name.
     let by_proxy = console::ConsoleSettings {
-        proxy: Some(console::AuthProxy::new(
+        auth_proxy: Some(console::AuthProxySettings::new(
             console::HeaderName::from_static("x-user"),
             vec![console::network("127.0.0.1").unwrap()],
         )),
@@ -434,12 +434,12 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
     let two = asked("root") + &asked("clerk");
     assert_eq!(proxied.request("GET /", &two, "").await.0, 303);
     // From another address the name does not count.
-    let elsewhere = console::AuthProxy::new(
+    let elsewhere = console::AuthProxySettings::new(
         console::HeaderName::from_static("x-user"),
         vec![console::network("10.0.0.0/8").unwrap()],
     );
     let settings_elsewhere = console::ConsoleSettings {
-        proxy: Some(elsewhere),
+        auth_proxy: Some(elsewhere),
         ..by_proxy
     };
     let stranger = ConsoleClient::start_as(admin.clone(), settings_elsewhere).await;

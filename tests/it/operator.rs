@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use admin::send_to;
 use broker::{Broker, BrokerSettings};
-use config::broker::{BrokerConfig, BrokerRole, ConfigSource};
+use config::broker::{BrokerConfig, BrokerRole, ConfigValueOrigin};
 use harness::{TIMEOUT, TestCluster, broker_config};
 use namesrv::{NameServer, NamesrvConfig};
 use operator_core::plan::scaling::PlannedMetadataCopy;
@@ -313,7 +313,9 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
     };
     let inner = r#"{"accessKey":"rocketcluster","secretKey":"of-the-brokers"}"#;
     let key = "innerClientAuthenticationCredentials";
-    config.set(ConfigSource::Flag("test"), key, inner).unwrap();
+    config
+        .set(ConfigValueOrigin::Flag("test"), key, inner)
+        .unwrap();
     let strict = Broker::start(BrokerSettings::new(config).unwrap())
         .await
         .unwrap();

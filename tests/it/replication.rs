@@ -318,7 +318,7 @@ async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_
     eventually(
         "all are copied before the first is acknowledged",
         async || {
-            pair.master.state.acks.waiting() == sends.len()
+            pair.master.state.pending_send_acks.waiting() == sends.len()
                 && pair.slave.state.store.written_offset()
                     == pair.master.state.store.appended_offset()
         },

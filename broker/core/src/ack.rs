@@ -2,7 +2,7 @@
 //! which its message ends, and is sent when the watermark of its level has passed this position. A
 //! connection is woken once for all its responses that are ready.
 //!
-//! For the reason why no response is forgotten see [`store::WatermarkWaiters`].
+//! For the reason why no response is forgotten see [`store::CommitLogOffsetWaiters`].
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use protocol::send::{SendResponse, SendResponseTemplate, encode_send_response};
 use protocol::{RemotingCommand, SerializeType, response_code};
 use remoting::Connection;
 use runtime::sync::Mutex;
-use store::{CommitLogWatermarks, WatermarkWaiters};
+use store::{CommitLogOffsetWaiters, CommitLogWatermarks};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -134,7 +134,7 @@ pub struct SendAck {
     /// The header format of the request.
     pub serialize_type: SerializeType,
     /// The code of the response if nothing fails: success, or that there is no slave.
-    pub code: i32,
+    pub response_code: i32,
     /// Queue of the message.
     pub queue_id: i32,
     /// Offset of the (first) message in its queue.
@@ -150,7 +150,7 @@ pub struct SendAck {
     /// When the request was read.
     pub received_at: Instant,
     /// The value of [`PendingSendAckTable::epoch`] before the message was appended.
-    pub ack_epoch: u64,
+    pub ack_epoch_at_append: u64,
 }
 
 impl SendAck {
@@ -165,7 +165,7 @@ impl SendAck {
         Self {
             opaque: 0,
             serialize_type: SerializeType::Json,
-            code: response_code::SUCCESS,
+            response_code: response_code::SUCCESS,
             queue_id: 0,
             queue_offset: 0,
             phy_offset: 0,
@@ -173,7 +173,7 @@ impl SendAck {
             end_phy_offset,
             request_bytes,
             received_at,
-            ack_epoch,
+            ack_epoch_at_append: ack_epoch,
         }
     }
 }
@@ -320,18 +320,18 @@ impl SendResponseEncoder {
 
 /// How far the log was when an epoch ended.
 #[derive(Debug)]
-struct EpochEndWatermarks {
+struct AckEpochEndWatermarks {
     epoch: u64,
     watermarks: CommitLogWatermarks,
     replicated_offset: u64,
 }
 
-impl EpochEndWatermarks {
+impl AckEpochEndWatermarks {
     /// Whether the records of this response were committed, and as durable as their level needs.
     /// The end 0 stands for a request without records, whose decision may be outdated.
     fn has_committed(&self, level: SendAckLevel, answer: &SendAck) -> bool {
         let reached = level.reached(&self.watermarks, self.replicated_offset);
-        answer.ack_epoch == self.epoch
+        answer.ack_epoch_at_append == self.epoch
             && (1..=reached.min(self.watermarks.confirm)).contains(&answer.end_phy_offset)
     }
 }
@@ -339,19 +339,19 @@ impl EpochEndWatermarks {
 /// All waiting responses.
 #[derive(Debug)]
 pub struct PendingSendAckTable {
-    confirmed: WatermarkWaiters<SendAckWithConnection>,
-    flushed: WatermarkWaiters<SendAckWithConnection>,
-    replicated: WatermarkWaiters<SendAckWithConnection>,
-    flushed_replicated: WatermarkWaiters<SendAckWithConnection>,
-    written: WatermarkWaiters<SendAckWithConnection>,
+    awaiting_confirm: CommitLogOffsetWaiters<SendAckWithConnection>,
+    awaiting_flush: CommitLogOffsetWaiters<SendAckWithConnection>,
+    awaiting_replication: CommitLogOffsetWaiters<SendAckWithConnection>,
+    awaiting_flush_and_replication: CommitLogOffsetWaiters<SendAckWithConnection>,
+    awaiting_page_cache_write: CommitLogOffsetWaiters<SendAckWithConnection>,
     /// Whether a send has ever waited for a slave. It is set before the watermarks are read again.
     has_waited_for_slave: AtomicBool,
     /// Code and remark for a send whose slaves have not answered in time.
     slave_timeout_response: (i32, &'static str),
     in_flight_bytes: AtomicI64,
-    epoch: AtomicU64,
+    ack_epoch: AtomicU64,
     /// The last epoch, until this broker is master again. Locked while `epoch` changes.
-    last_epoch_end: Mutex<Option<EpochEndWatermarks>>,
+    last_ack_epoch_watermarks: Mutex<Option<AckEpochEndWatermarks>>,
     encoder: ArcSwap<SendResponseEncoder>,
     metrics: Arc<BrokerMetrics>,
 }
@@ -360,16 +360,16 @@ impl PendingSendAckTable {
     /// Creates an empty table.
     pub fn new(writer: SendResponseEncoder, metrics: Arc<BrokerMetrics>) -> Self {
         Self {
-            confirmed: WatermarkWaiters::default(),
-            flushed: WatermarkWaiters::default(),
-            replicated: WatermarkWaiters::default(),
-            flushed_replicated: WatermarkWaiters::default(),
-            written: WatermarkWaiters::default(),
+            awaiting_confirm: CommitLogOffsetWaiters::default(),
+            awaiting_flush: CommitLogOffsetWaiters::default(),
+            awaiting_replication: CommitLogOffsetWaiters::default(),
+            awaiting_flush_and_replication: CommitLogOffsetWaiters::default(),
+            awaiting_page_cache_write: CommitLogOffsetWaiters::default(),
             has_waited_for_slave: AtomicBool::new(false),
             slave_timeout_response: (response_code::FLUSH_SLAVE_TIMEOUT, NOT_REPLICATED),
             in_flight_bytes: AtomicI64::new(0),
-            epoch: AtomicU64::new(0),
-            last_epoch_end: Mutex::default(),
+            ack_epoch: AtomicU64::new(0),
+            last_ack_epoch_watermarks: Mutex::default(),
             encoder: ArcSwap::from_pointee(writer),
             metrics,
         }
@@ -445,7 +445,11 @@ impl PendingSendAckTable {
         if SendAckLevel::REPLICATED.contains(&level) {
             self.has_waited_for_slave.store(true, Ordering::SeqCst);
         }
-        let (end, bytes, epoch) = (ack.end_phy_offset, ack.request_bytes, ack.ack_epoch);
+        let (end, bytes, epoch) = (
+            ack.end_phy_offset,
+            ack.request_bytes,
+            ack.ack_epoch_at_append,
+        );
         let waiting = SendAckWithConnection { connection, ack };
         // This is counted first, because another thread may send the response at any time.
         self.in_flight_bytes
@@ -495,16 +499,16 @@ impl PendingSendAckTable {
 
     /// Incremented each time the outcome of the waiting sends becomes unknown.
     pub fn epoch(&self) -> u64 {
-        self.epoch.load(Ordering::Acquire)
+        self.ack_epoch.load(Ordering::Acquire)
     }
 
     /// Answers the waiting sends that these positions do not cover with "outcome unknown", because
     /// the group's log may lose their messages. Sends that were appended but are not queued yet get
     /// the same responses. Call this before other messages can take their place in the log.
     pub fn begin_epoch(&self, watermarks: CommitLogWatermarks, replicated_offset: u64) {
-        let mut ended = self.last_epoch_end.lock();
-        *ended = Some(EpochEndWatermarks {
-            epoch: self.epoch.fetch_add(1, Ordering::AcqRel),
+        let mut ended = self.last_ack_epoch_watermarks.lock();
+        *ended = Some(AckEpochEndWatermarks {
+            epoch: self.ack_epoch.fetch_add(1, Ordering::AcqRel),
             watermarks,
             replicated_offset,
         });
@@ -516,20 +520,20 @@ impl PendingSendAckTable {
     /// From now on, every send of an earlier epoch has an unknown outcome. Call this before the
     /// broker is master again, because its log may have been cut meanwhile.
     pub fn forget_ended_epoch(&self) {
-        *self.last_epoch_end.lock() = None;
+        *self.last_ack_epoch_watermarks.lock() = None;
     }
 
     /// Returns the response, or "outcome unknown" if its epoch ended before it was committed.
     pub fn check_epoch(&self, level: SendAckLevel, answer: SendAck) -> SendAck {
         let was_committed = || {
-            let ended = self.last_epoch_end.lock();
+            let ended = self.last_ack_epoch_watermarks.lock();
             (ended.as_ref()).is_some_and(|ended| ended.has_committed(level, &answer))
         };
-        if answer.ack_epoch == self.epoch() || was_committed() {
+        if answer.ack_epoch_at_append == self.epoch() || was_committed() {
             return answer;
         }
         SendAck {
-            code: response_code::SYSTEM_ERROR,
+            response_code: response_code::SYSTEM_ERROR,
             ..answer
         }
     }
@@ -622,9 +626,10 @@ impl PendingSendAckTable {
         for group in done.chunk_by(|a, b| a.connection_id() == b.connection_id()) {
             out.clear();
             for waiting in group {
-                let (code, remark) = failure.map_or((waiting.ack.code, None), |(code, remark)| {
-                    (code, Some(remark))
-                });
+                let (code, remark) = failure
+                    .map_or((waiting.ack.response_code, None), |(code, remark)| {
+                        (code, Some(remark))
+                    });
                 writer.write(&mut out, &waiting.ack, code, remark, &mut ids);
                 self.metrics
                     .put_latency
@@ -637,13 +642,13 @@ impl PendingSendAckTable {
         }
     }
 
-    fn queue(&self, level: SendAckLevel) -> &WatermarkWaiters<SendAckWithConnection> {
+    fn queue(&self, level: SendAckLevel) -> &CommitLogOffsetWaiters<SendAckWithConnection> {
         match level {
-            SendAckLevel::Confirmed => &self.confirmed,
-            SendAckLevel::Flushed => &self.flushed,
-            SendAckLevel::Replicated => &self.replicated,
-            SendAckLevel::FlushedReplicated => &self.flushed_replicated,
-            SendAckLevel::Written => &self.written,
+            SendAckLevel::Confirmed => &self.awaiting_confirm,
+            SendAckLevel::Flushed => &self.awaiting_flush,
+            SendAckLevel::Replicated => &self.awaiting_replication,
+            SendAckLevel::FlushedReplicated => &self.awaiting_flush_and_replication,
+            SendAckLevel::Written => &self.awaiting_page_cache_write,
         }
     }
 }
@@ -674,7 +679,7 @@ mod tests {
         SendAck {
             opaque,
             serialize_type: SerializeType::Json,
-            code: response_code::SUCCESS,
+            response_code: response_code::SUCCESS,
             queue_id: 3,
             queue_offset: 7,
             phy_offset: end_phy_offset - 100,
@@ -682,7 +687,7 @@ mod tests {
             end_phy_offset,
             request_bytes: 100,
             received_at: Instant::now(),
-            ack_epoch: 0,
+            ack_epoch_at_append: 0,
         }
     }
 
@@ -692,7 +697,7 @@ mod tests {
             written: confirm,
             flushed,
             confirm,
-            poisoned: false,
+            has_store_failed: false,
         }
     }
 
@@ -794,7 +799,7 @@ mod tests {
                 end_phy_offset,
                 ..answer(3, 100)
             };
-            table.wait(level, &a, late, || 0).unwrap().code
+            table.wait(level, &a, late, || 0).unwrap().response_code
         };
         for (level, last) in [(Confirmed, 300), (Flushed, 200), (Written, 300)] {
             assert_eq!([late(level, last), late(level, last + 1)], [0, UNKNOWN]);

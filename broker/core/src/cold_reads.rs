@@ -32,26 +32,26 @@ pub struct ColdReadLimits {
 /// See the description of this file.
 #[derive(Debug)]
 pub struct ColdReadLimiter {
-    table: Mutex<ColdReadTable>,
+    table: Mutex<ColdReadAccountingTable>,
     /// One permit for each pull that waits.
-    pub waiting_pulls: Arc<Semaphore>,
+    pub waiting_pull_permits: Arc<Semaphore>,
 }
 
 impl Default for ColdReadLimiter {
     fn default() -> Self {
         Self {
             table: Mutex::default(),
-            waiting_pulls: Arc::new(Semaphore::new(MAX_HELD)),
+            waiting_pull_permits: Arc::new(Semaphore::new(MAX_HELD)),
         }
     }
 }
 
 #[derive(Debug, Default)]
-struct ColdReadTable {
+struct ColdReadAccountingTable {
     /// When the current period began, on the monotonic clock.
     period_started_at: Duration,
     /// Bytes that all groups have read in this period.
-    global_bytes: i64,
+    global_bytes_in_period: i64,
     groups: HashMap<Box<str>, ConsumerGroupColdReadStats>,
     /// Thresholds of single groups. They are kept until the broker stops, as in upstream.
     group_thresholds: BTreeMap<Box<str>, i64>,
@@ -60,22 +60,22 @@ struct ColdReadTable {
 #[derive(Debug, Default)]
 struct ConsumerGroupColdReadStats {
     /// Bytes in this period.
-    bytes: i64,
+    bytes_in_period: i64,
     last_read_at: Duration,
     last_read_ms: i64,
     first_read_ms: i64,
 }
 
-impl ColdReadTable {
+impl ColdReadAccountingTable {
     /// Begins another period if it is time.
     fn roll_period(&mut self, now: Duration) {
         if now.saturating_sub(self.period_started_at) < PERIOD {
             return;
         }
         self.period_started_at = now;
-        self.global_bytes = 0;
+        self.global_bytes_in_period = 0;
         self.groups.retain(|_, group| {
-            group.bytes = 0;
+            group.bytes_in_period = 0;
             now.saturating_sub(group.last_read_at) < IDLE_GROUP_TTL
         });
     }
@@ -88,7 +88,7 @@ impl ColdReadLimiter {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let mut table = self.table.lock();
         table.roll_period(now);
-        table.global_bytes = table.global_bytes.saturating_add(bytes);
+        table.global_bytes_in_period = table.global_bytes_in_period.saturating_add(bytes);
         let group = match table.groups.get_mut(group) {
             Some(group) => group,
             None => table
@@ -99,7 +99,7 @@ impl ColdReadLimiter {
                     ..ConsumerGroupColdReadStats::default()
                 }),
         };
-        group.bytes = group.bytes.saturating_add(bytes);
+        group.bytes_in_period = group.bytes_in_period.saturating_add(bytes);
         (group.last_read_at, group.last_read_ms) = (now, now_ms);
     }
 
@@ -108,12 +108,16 @@ impl ColdReadLimiter {
     pub fn is_over_limit(&self, group: &str, limits: ColdReadLimits, now: Duration) -> bool {
         let mut table = self.table.lock();
         table.roll_period(now);
-        let Some(known) = table.groups.get(group).filter(|known| known.bytes > 0) else {
+        let Some(known) = table
+            .groups
+            .get(group)
+            .filter(|known| known.bytes_in_period > 0)
+        else {
             return false;
         };
         let threshold = table.group_thresholds.get(group).copied();
-        known.bytes >= threshold.unwrap_or(limits.group_bytes)
-            || table.global_bytes >= limits.global_bytes
+        known.bytes_in_period >= threshold.unwrap_or(limits.group_bytes)
+            || table.global_bytes_in_period >= limits.global_bytes
     }
 
     /// Sets the threshold of a group (2001). Returns false if too many groups have one.
@@ -141,7 +145,7 @@ impl ColdReadLimiter {
             .iter()
             .map(|(name, group)| {
                 let row = json!({
-                    "coldAcc": group.bytes,
+                    "coldAcc": group.bytes_in_period,
                     "createTimeMills": group.first_read_ms,
                     "lastColdReadTimeMills": group.last_read_ms,
                 });
@@ -151,7 +155,7 @@ impl ColdReadLimiter {
         json!({
             "cgColdReadThreshold": limits.group_bytes,
             "configTable": table.group_thresholds,
-            "globalAcc": table.global_bytes,
+            "globalAcc": table.global_bytes_in_period,
             "globalColdReadThreshold": limits.global_bytes,
             "runtimeTable": runtime,
         })

@@ -190,13 +190,13 @@ impl std::fmt::Debug for ConfigFileContent {
 struct ConfigWriterState {
     pending: BTreeMap<PathBuf, ConfigFileContent>,
     /// The files whose last write has failed.
-    log_throttles: BTreeMap<PathBuf, LogThrottle>,
+    error_log_throttles: BTreeMap<PathBuf, LogThrottle>,
     /// When each file of [`ConfigFileWriter::save_later`] may be written again.
     next_write_at: BTreeMap<PathBuf, Instant>,
-    flush_waiters: usize,
-    writing: bool,
-    failed: bool,
-    stopped: bool,
+    flush_waiter_count: usize,
+    is_writing: bool,
+    has_write_failed: bool,
+    is_stopped: bool,
 }
 
 impl ConfigWriterState {
@@ -207,7 +207,7 @@ impl ConfigWriterState {
             let due = self
                 .next_write_at
                 .get(path)
-                .filter(|_| self.flush_waiters == 0);
+                .filter(|_| self.flush_waiter_count == 0);
             due.map_or(Duration::ZERO, |due| due.saturating_duration_since(now))
         };
         self.pending.keys().map(|path| (delay(path), path)).min()
@@ -254,30 +254,33 @@ impl ConfigFileWriter {
     fn put(&self, path: PathBuf, text: ConfigFileContent) {
         let mut state = self.shared.state.lock();
         state.pending.insert(path, text);
-        state.failed = false;
+        state.has_write_failed = false;
         self.shared.changed.notify_all();
     }
 
     /// Waits until all requested files are written. Returns false if a write has failed.
     pub fn flush(&self) -> bool {
         let mut state = self.shared.state.lock();
-        state.flush_waiters += 1;
+        state.flush_waiter_count += 1;
         self.shared.changed.notify_all();
-        while (state.writing || !state.pending.is_empty()) && !state.failed && !state.stopped {
+        while (state.is_writing || !state.pending.is_empty())
+            && !state.has_write_failed
+            && !state.is_stopped
+        {
             if self.has_thread {
                 self.shared.changed.wait(&mut state);
             } else {
                 SharedConfigWriterState::write_next(&mut state);
             }
         }
-        state.flush_waiters -= 1;
+        state.flush_waiter_count -= 1;
         state.pending.is_empty()
     }
 
     /// Writes the requested files and ends the thread.
     pub fn stop(&self) {
         self.flush();
-        self.shared.state.lock().stopped = true;
+        self.shared.state.lock().is_stopped = true;
         self.shared.changed.notify_all();
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
@@ -299,12 +302,12 @@ impl SharedConfigWriterState {
     fn run(&self) {
         let mut state = self.state.lock();
         loop {
-            if state.stopped {
+            if state.is_stopped {
                 return;
             }
-            if state.failed {
+            if state.has_write_failed {
                 if self.changed.wait_for(&mut state, RETRY_AFTER).timed_out() {
-                    state.failed = false;
+                    state.has_write_failed = false;
                 }
                 continue;
             }
@@ -327,7 +330,7 @@ impl SharedConfigWriterState {
         let Some((path, text)) = due.and_then(|path| state.pending.remove_entry(&path)) else {
             return false;
         };
-        state.writing = true;
+        state.is_writing = true;
         let is_paced = matches!(text, ConfigFileContent::Later(_));
         let (text, result) = MutexGuard::unlocked(state, || {
             let text = match text {
@@ -337,14 +340,14 @@ impl SharedConfigWriterState {
             let result = write(&path, &text);
             (text, result)
         });
-        state.writing = false;
+        state.is_writing = false;
         if is_paced {
             let pause = Duration::from_millis(text.len() as u64 / REWRITE_BYTES_PER_MS);
             let next = Instant::now() + pause.max(MIN_REWRITE_INTERVAL);
             state.next_write_at.insert(path.clone(), next);
         }
         if let Err(error) = result {
-            let log_throttle = state.log_throttles.entry(path.clone()).or_default();
+            let log_throttle = state.error_log_throttles.entry(path.clone()).or_default();
             if log_throttle.record_failure(Instant::now(), &error.to_string()) {
                 tracing::error!(
                     "cannot write {}: {error}. A restart would lose the changes since the last write. The broker tries again every second: make room on the disk, or give it write access",
@@ -355,8 +358,8 @@ impl SharedConfigWriterState {
                 .pending
                 .entry(path)
                 .or_insert(ConfigFileContent::Ready(text));
-            state.failed = true;
-        } else if state.log_throttles.remove(&path).is_some() {
+            state.has_write_failed = true;
+        } else if state.error_log_throttles.remove(&path).is_some() {
             tracing::info!("{} is written again", path.display());
         }
         true

@@ -6,7 +6,7 @@
 //! ([`ReplicaRoleWatch::signal`](crate::node::role::ReplicaRoleWatch::signal)).
 
 use protocol::constants::MASTER_ID;
-use store::{TIMER_TOPIC, TimerProgress};
+use store::{TIMER_TOPIC, TimerDeliveryProgress};
 
 use crate::node::role::{MasterAddress, ReplicaRole, ReplicaRoleState};
 use crate::state::BrokerState;
@@ -17,7 +17,7 @@ pub struct Leadership<'a>(&'a BrokerState);
 
 /// Shows that [`Leadership::prepare`] has run.
 #[must_use]
-pub struct LeadershipPreparedToken(());
+pub struct MasterPromotionPreparedToken(());
 
 /// What a master becomes when it steps down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,9 +36,9 @@ impl<'a> Leadership<'a> {
     /// Applies the rest of the state log and begins to write it. Corrects offsets that are beyond
     /// the end of their queues; otherwise consumers and delay levels would skip the next messages.
     /// Blocks.
-    pub fn prepare(self) -> LeadershipPreparedToken {
+    pub fn prepare(self) -> MasterPromotionPreparedToken {
         let broker = self.0;
-        broker.acks.forget_ended_epoch();
+        broker.pending_send_acks.forget_ended_epoch();
         broker.state_log.begin_writing(|| {
             broker.store.record_promotion();
             broker.schedule.correct_offsets();
@@ -50,7 +50,7 @@ impl<'a> Leadership<'a> {
             let mut progress = broker.schedule.delivery_progress();
             if broker.store.max_offset(TIMER_TOPIC, 0) == 0 {
                 // Without this, the files of the timers would count until the first delivery ends.
-                progress.timers = Some(TimerProgress::default());
+                progress.timers = Some(TimerDeliveryProgress::default());
             }
             progress
         });
@@ -58,11 +58,11 @@ impl<'a> Leadership<'a> {
             // The next master may have nothing but the log.
             broker.state_log.log_detached_metadata();
         }
-        LeadershipPreparedToken(())
+        MasterPromotionPreparedToken(())
     }
 
     /// Makes the broker master in this term, which is 0 with fixed roles.
-    pub fn lead(self, _prepared: LeadershipPreparedToken, term: u64) {
+    pub fn lead(self, _prepared: MasterPromotionPreparedToken, term: u64) {
         debug_assert_eq!(term != 0, self.0.node.elects_master());
         self.0.metadata_sync.set_filling(false);
         self.0.node.role.update(|role| {

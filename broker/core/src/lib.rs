@@ -31,4 +31,4 @@ pub mod transaction;
 #[doc(hidden)]
 pub mod fuzz;
 
-pub use state::{BrokerState, CommitLogEnd};
+pub use state::{BrokerState, CommitLogEndSnapshot};

@@ -8,7 +8,7 @@
 
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
-use crate::pop::PopTopicKind;
+use crate::pop::PopSourceTopicKind;
 use crate::state::BrokerMetadata;
 
 /// The consumers whose messages a retry topic holds.
@@ -68,8 +68,8 @@ impl BrokerMetadata {
 
     /// The form of the retry topic for new retries of a group's pops: the first one, which all
     /// clients know, unless its name could be another group's.
-    pub fn pop_retry_kind(&self, group: &str, popped: &str) -> PopTopicKind {
-        let topic = PopTopicKind::Retry.topic(group, popped);
+    pub fn pop_retry_kind(&self, group: &str, popped: &str) -> PopSourceTopicKind {
+        let topic = PopSourceTopicKind::Retry.topic(group, popped);
         let name = &topic[RETRY_GROUP_TOPIC_PREFIX.len()..];
         let is_rival = |(other, popped): (&str, &str)| {
             other != group && self.groups.find(other).is_some() && self.topics.get(popped).is_some()
@@ -78,9 +78,9 @@ impl BrokerMetadata {
             || splits(name).any(is_rival)
             || self.is_retry_topic_of_other(&topic, group)
         {
-            PopTopicKind::RetryV2
+            PopSourceTopicKind::RetryV2
         } else {
-            PopTopicKind::Retry
+            PopSourceTopicKind::Retry
         }
     }
 

@@ -1,7 +1,7 @@
 //! Runs the background services of a broker (upstream `ServiceThread`).
 //!
 //! A [`Service`] is a step function. A [`ServiceRunner`] calls it in a loop on a thread, or leaves
-//! the calls to a simulation. Other threads wake the service through its [`ServiceSignal`].
+//! the calls to a simulation. Other threads wake the service through its [`ServiceWakeupSignal`].
 
 use std::io;
 use std::panic::{self, AssertUnwindSafe};
@@ -19,10 +19,11 @@ pub const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Background work that is done in steps. An instance lives from one start to the next stop.
 pub trait Service: Send {
     /// The signal that wakes and stops this service.
-    fn signal(&self) -> &Arc<ServiceSignal>;
+    fn signal(&self) -> &Arc<ServiceWakeupSignal>;
 
-    /// Does a part of the work. A long step must end soon after [`ServiceSignal::is_stopped`].
-    fn step(&mut self) -> NextServiceStep;
+    /// Does a part of the work. A long step must end soon after
+    /// [`ServiceWakeupSignal::is_stopped`].
+    fn step(&mut self) -> ServiceNextStepSchedule;
 
     /// Called once, after the last step.
     fn finish(&mut self) {}
@@ -30,7 +31,7 @@ pub trait Service: Send {
 
 /// When a service wants its next step. Except for [`Self::Retry`], a wake-up brings it forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextServiceStep {
+pub enum ServiceNextStepSchedule {
     /// At once.
     Again,
     /// At this time of the wall clock, in milliseconds since 1970.
@@ -45,13 +46,13 @@ pub enum NextServiceStep {
 
 /// Wakes a service, and tells it to stop. A wake-up during a step causes another step.
 #[derive(Debug, Default)]
-pub struct ServiceSignal {
+pub struct ServiceWakeupSignal {
     is_woken: Mutex<bool>,
     is_stopped: AtomicBool,
     changed: Condvar,
 }
 
-impl ServiceSignal {
+impl ServiceWakeupSignal {
     /// Asks for a step. Does not block.
     pub fn wake(&self) {
         *self.is_woken.lock() = true;
@@ -89,19 +90,19 @@ impl ServiceSignal {
         std::mem::take(&mut *is_woken) || self.is_stopped()
     }
 
-    fn wait_for_step(&self, next: NextServiceStep, clock: &dyn Clock) {
+    fn wait_for_step(&self, next: ServiceNextStepSchedule, clock: &dyn Clock) {
         match next {
-            NextServiceStep::Again => {}
-            NextServiceStep::At(at_ms) => {
+            ServiceNextStepSchedule::Again => {}
+            ServiceNextStepSchedule::At(at_ms) => {
                 while let Ok(rest_ms @ 1..) = u64::try_from(at_ms.saturating_sub(clock.now_ms()))
                     && !self.wait(Some(
                         Duration::from_millis(rest_ms).min(CLOCK_CHECK_INTERVAL),
                     ))
                 {}
             }
-            NextServiceStep::After(time) => drop(self.wait(Some(time))),
-            NextServiceStep::Retry(time) => self.sleep(time),
-            NextServiceStep::Idle => drop(self.wait(None)),
+            ServiceNextStepSchedule::After(time) => drop(self.wait(Some(time))),
+            ServiceNextStepSchedule::Retry(time) => self.sleep(time),
+            ServiceNextStepSchedule::Idle => drop(self.wait(None)),
         }
     }
 }
@@ -109,7 +110,7 @@ impl ServiceSignal {
 /// Who calls the steps of services.
 #[derive(Clone)]
 pub enum ServiceExecutionMode {
-    /// A thread for each service, which waits on this clock for [`NextServiceStep::At`].
+    /// A thread for each service, which waits on this clock for [`ServiceNextStepSchedule::At`].
     Threads(Arc<dyn Clock>),
     /// The caller of [`ServiceRunner::step`].
     Manual,
@@ -123,7 +124,7 @@ pub struct ServiceRunner {
 }
 
 enum RunningService {
-    Thread(Arc<ServiceSignal>, JoinHandle),
+    Thread(Arc<ServiceWakeupSignal>, JoinHandle),
     Manual(Box<dyn Service>),
 }
 
@@ -190,7 +191,7 @@ impl ServiceRunner {
 
     /// Runs one step with [`ServiceExecutionMode::Manual`]. Returns `None` if no such service is
     /// running.
-    pub fn step(&self) -> Option<NextServiceStep> {
+    pub fn step(&self) -> Option<ServiceNextStepSchedule> {
         match &mut *self.running.lock() {
             Some(RunningService::Manual(service)) => Some(service.step()),
             _ => None,
@@ -207,21 +208,21 @@ mod tests {
     use super::*;
 
     const NEVER: Duration = Duration::from_hours(1);
-    const PANIC: NextServiceStep = NextServiceStep::At(-1);
+    const PANIC: ServiceNextStepSchedule = ServiceNextStepSchedule::At(-1);
     const TIMEOUT: Duration = Duration::from_secs(120);
 
     struct RecordingService {
-        signal: Arc<ServiceSignal>,
-        next: NextServiceStep,
+        signal: Arc<ServiceWakeupSignal>,
+        next: ServiceNextStepSchedule,
         calls: mpsc::Sender<&'static str>,
     }
 
     impl Service for RecordingService {
-        fn signal(&self) -> &Arc<ServiceSignal> {
+        fn signal(&self) -> &Arc<ServiceWakeupSignal> {
             &self.signal
         }
 
-        fn step(&mut self) -> NextServiceStep {
+        fn step(&mut self) -> ServiceNextStepSchedule {
             self.calls.send("step").unwrap();
             assert_ne!(self.next, PANIC);
             self.next
@@ -234,8 +235,8 @@ mod tests {
 
     fn start(
         runner: &ServiceRunner,
-        signal: &Arc<ServiceSignal>,
-        next: NextServiceStep,
+        signal: &Arc<ServiceWakeupSignal>,
+        next: ServiceNextStepSchedule,
     ) -> mpsc::Receiver<&'static str> {
         let (signal, (calls, received)) = (Arc::clone(signal), mpsc::channel());
         runner
@@ -256,9 +257,9 @@ mod tests {
     fn a_wake_up_ends_a_wait_also_after_a_restart() {
         let (runner, signal) = (threaded(), Arc::default());
         for next in [
-            NextServiceStep::Idle,
-            NextServiceStep::After(NEVER),
-            NextServiceStep::At(i64::MAX),
+            ServiceNextStepSchedule::Idle,
+            ServiceNextStepSchedule::After(NEVER),
+            ServiceNextStepSchedule::At(i64::MAX),
         ] {
             let calls = start(&runner, &signal, next);
             assert_eq!(calls.recv_timeout(TIMEOUT), Ok("step"));
@@ -271,9 +272,9 @@ mod tests {
 
     #[test]
     fn only_the_stop_ends_the_pause_before_a_retry() {
-        let (runner, signal) = (threaded(), Arc::<ServiceSignal>::default());
+        let (runner, signal) = (threaded(), Arc::<ServiceWakeupSignal>::default());
         signal.wake();
-        let calls = start(&runner, &signal, NextServiceStep::Retry(NEVER));
+        let calls = start(&runner, &signal, ServiceNextStepSchedule::Retry(NEVER));
         assert_eq!(calls.recv_timeout(TIMEOUT), Ok("step"));
         assert!(calls.recv_timeout(Duration::from_millis(50)).is_err());
         runner.stop();
@@ -295,9 +296,9 @@ mod tests {
             ServiceRunner::new("test", ServiceExecutionMode::Manual),
             Arc::default(),
         );
-        let first = start(&runner, &signal, NextServiceStep::Again);
-        let second = start(&runner, &signal, NextServiceStep::Idle);
-        assert_eq!(runner.step(), Some(NextServiceStep::Again));
+        let first = start(&runner, &signal, ServiceNextStepSchedule::Again);
+        let second = start(&runner, &signal, ServiceNextStepSchedule::Idle);
+        assert_eq!(runner.step(), Some(ServiceNextStepSchedule::Again));
         runner.stop();
         assert_eq!(runner.step(), None);
         assert_eq!(Vec::from_iter(first), ["step", "finish"]);

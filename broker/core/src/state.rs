@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use config::broker::{BrokerConfig, BrokerRole, FlushDiskType};
-use memory::SharedBufferInterner;
+use memory::SendBufferInterner;
 use protocol::response_code;
 use remoting::RemotingClient;
 use runtime::sync::{Condvar, Mutex};
@@ -17,7 +17,7 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::ack::{PendingSendAckTable, SendAckLevel, SendResponseEncoder};
 use crate::client::rebalance_lock::RebalanceLockManager;
 use crate::client::{
-    ClientConnectionTable, ClientMemoryLedger, ConsumerManager, ForcedRebalanceTable,
+    ClientConnectionTable, ClientRegistrationMemoryTracker, ConsumerManager, ForcedRebalanceTable,
     ProducerManager, RequestForwardingState, TopicRouteCache,
 };
 use crate::cold_reads::ColdReadLimiter;
@@ -31,7 +31,7 @@ use crate::metadata::offset::ConsumerOffsetManager;
 use crate::metadata::request_mode::MessageRequestModeManager;
 use crate::metadata::subscription::SubscriptionGroupManager;
 use crate::metadata::topic::{TopicConfigManager, needs_settings};
-use crate::metadata::users::UserManager;
+use crate::metadata::users::AclUserManager;
 use crate::node::role::ReplicaRole;
 use crate::node::store_config::store_config;
 use crate::node::{BrokerLifecyclePhase, BrokerNode};
@@ -60,10 +60,10 @@ const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The end of the commit log at one moment.
 #[derive(Clone, Copy, Debug)]
-pub struct CommitLogEnd {
+pub struct CommitLogEndSnapshot {
     /// [`PendingSendAckTable::epoch`]
     ack_epoch: u64,
-    offset: u64,
+    phy_offset: u64,
 }
 
 /// How safe a change of topics, groups or users must be before its response.
@@ -72,12 +72,12 @@ pub enum MetadataAckLevel {
     /// In this broker's log.
     Appended,
     /// Synced, and replicated like a send. Has [`BrokerState::log_end`] from before the change.
-    Durable(CommitLogEnd),
+    Durable(CommitLogEndSnapshot),
 }
 
 /// Why a broker does not serve a request that needs a master. The text is the response's remark.
 #[derive(Debug, thiserror::Error)]
-pub enum BrokerUnavailable {
+pub enum MasterUnavailableReason {
     #[error("the broker[{0}] sending message is forbidden")]
     NotRunning(IpAddr),
     #[error("[REJECTREQUEST]system busy, start flow control for a while: this broker is a slave")]
@@ -98,7 +98,7 @@ pub enum BrokerUnavailable {
     TooFewInSync { required: usize },
 }
 
-impl BrokerUnavailable {
+impl MasterUnavailableReason {
     /// The response code.
     pub fn code(&self) -> i32 {
         match self {
@@ -116,7 +116,7 @@ impl BrokerUnavailable {
 
 /// Why a record of the broker is not known to be as safe as an acknowledged message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum DurabilityError {
+pub enum DurabilityWaitError {
     /// The log refused the record.
     #[error(transparent)]
     Refused(#[from] PutError),
@@ -141,7 +141,7 @@ pub struct BrokerState {
     /// Connected clients.
     pub clients: ClientManagers,
     /// Sends whose responses wait for the log.
-    pub acks: PendingSendAckTable,
+    pub pending_send_acks: PendingSendAckTable,
     /// Pulls that wait for messages.
     pub suspended_polls: PullRequestHoldService,
     /// How much consumers read from the old part of the log.
@@ -153,15 +153,15 @@ pub struct BrokerState {
     /// Which half messages of transactions are still open.
     pub half_messages: HalfMessageTable,
     /// Messages that consumers have popped.
-    pub leases: PopLeaseTable,
+    pub pop_leases: PopLeaseTable,
     /// Subscriptions to lite topics.
-    pub lite: Arc<LiteSubscriptionTable>,
+    pub lite_subscriptions: Arc<LiteSubscriptionTable>,
     /// Delivers messages that are due at a time of their own.
     pub timers: Arc<TimerMessageService>,
     /// On a master: how much of the log each slave has.
     pub replicas: SlaveReplicaSet,
     /// In controller mode: this broker as a member of its group.
-    pub election: OnceLock<Arc<ControllerModeReplicaState>>,
+    pub controller_mode_state: OnceLock<Arc<ControllerModeReplicaState>>,
     /// On a slave: the connection to its master.
     pub ha_client: SharedHaClientStatus,
     /// On a slave: the state of its copies of the master's metadata.
@@ -170,13 +170,13 @@ pub struct BrokerState {
     pub acting_master: ActingMasterState,
     /// Connections to other masters, for replies to producers that only they know, and for messages
     /// that are due while the master of this group is gone.
-    pub master_client: RemotingClient,
+    pub other_masters_client: RemotingClient,
     /// Connections for questions to name servers.
     pub namesrv_client: RemotingClient,
     /// Routes for clients that ask this broker for them.
     pub routes: TopicRouteCache,
     /// Threads and memory for requests that are not served on their connection's task.
-    pub pools: DeferredRequestPools,
+    pub pools: SlowRequestResourcePools,
     /// Threads that block until the log is written.
     write_waiters: CommitLogWriteWaiters,
 }
@@ -193,7 +193,7 @@ pub struct BrokerMetadata {
     /// Which groups consume with pops.
     pub request_modes: Arc<MessageRequestModeManager>,
     /// Users of 5.3 and their permissions.
-    pub users: Arc<UserManager>,
+    pub users: Arc<AclUserManager>,
     /// Writes the JSON files.
     pub config_writer: Arc<ConfigFileWriter>,
 }
@@ -208,7 +208,7 @@ pub struct ClientManagers {
     /// Connections that have sent a heartbeat.
     pub connections: ClientConnectionTable,
     /// Limits what the tables of consumers and producers hold.
-    pub registrations: ClientMemoryLedger,
+    pub registration_memory: ClientRegistrationMemoryTracker,
     /// Locks of ordered consumers.
     pub locks: Arc<RebalanceLockManager>,
     /// Consumers that a new master makes rebalance.
@@ -218,31 +218,31 @@ pub struct ClientManagers {
 }
 
 /// Threads and memory for requests that are not served on their connection's task.
-pub struct DeferredRequestPools {
+pub struct SlowRequestResourcePools {
     /// Reads from disk for pulls.
     pub cold_reads: BlockingPool,
     /// Administrative requests that read or write files, or wait for the log.
-    pub blocking: BlockingPool,
+    pub admin_requests: BlockingPool,
     /// One permit for each pull that waits for memory.
-    pub waiting_pulls: Arc<Semaphore>,
+    pub waiting_pull_permits: Arc<Semaphore>,
     /// The records of large responses that are being sent, by the address of their queue and the
     /// offset behind them.
-    pub shared_records: SharedBufferInterner<(usize, i64)>,
+    pub shared_response_buffers: SendBufferInterner<(usize, i64)>,
 }
 
-impl DeferredRequestPools {
+impl SlowRequestResourcePools {
     /// Uses the runtime of the caller.
     pub fn new() -> Self {
         Self {
             cold_reads: BlockingPool::new(COLD_READERS),
-            blocking: BlockingPool::new(BLOCKING_WORKERS),
-            waiting_pulls: Arc::new(Semaphore::new(MAX_PULLS_WAITING_FOR_MEMORY)),
-            shared_records: SharedBufferInterner::default(),
+            admin_requests: BlockingPool::new(BLOCKING_WORKERS),
+            waiting_pull_permits: Arc::new(Semaphore::new(MAX_PULLS_WAITING_FOR_MEMORY)),
+            shared_response_buffers: SendBufferInterner::default(),
         }
     }
 }
 
-impl Default for DeferredRequestPools {
+impl Default for SlowRequestResourcePools {
     fn default() -> Self {
         Self::new()
     }
@@ -253,7 +253,7 @@ impl Default for DeferredRequestPools {
 pub struct BlockingPool {
     runtime: runtime::task::Handle,
     permits: Arc<Semaphore>,
-    waiting: Arc<AtomicUsize>,
+    waiting_task_count: Arc<AtomicUsize>,
 }
 
 impl BlockingPool {
@@ -261,7 +261,7 @@ impl BlockingPool {
         Self {
             runtime: runtime::task::Handle::current(),
             permits: Arc::new(Semaphore::new(threads)),
-            waiting: Arc::default(),
+            waiting_task_count: Arc::default(),
         }
     }
 
@@ -269,11 +269,14 @@ impl BlockingPool {
     /// are waiting.
     #[must_use]
     pub fn run(&self, work: impl FnOnce() + Send + 'static) -> bool {
-        if self.waiting.fetch_add(1, Ordering::Relaxed) >= MAX_BLOCKING_WAITING {
-            self.waiting.fetch_sub(1, Ordering::Relaxed);
+        if self.waiting_task_count.fetch_add(1, Ordering::Relaxed) >= MAX_BLOCKING_WAITING {
+            self.waiting_task_count.fetch_sub(1, Ordering::Relaxed);
             return false;
         }
-        let (permits, waiting) = (Arc::clone(&self.permits), Arc::clone(&self.waiting));
+        let (permits, waiting) = (
+            Arc::clone(&self.permits),
+            Arc::clone(&self.waiting_task_count),
+        );
         self.runtime.spawn(async move {
             let permit = permits.acquire_owned().await;
             let done = runtime::task::spawn_blocking(move || {
@@ -288,7 +291,7 @@ impl BlockingPool {
 
     /// Number of tasks that run or wait.
     pub fn tasks(&self) -> usize {
-        self.waiting.load(Ordering::Relaxed)
+        self.waiting_task_count.load(Ordering::Relaxed)
     }
 
     /// The runtime of the pool.
@@ -304,15 +307,15 @@ impl BlockingPool {
 
 #[derive(Default)]
 struct CommitLogWriteWaiters {
-    waiting: AtomicUsize,
+    waiter_count: AtomicUsize,
     lock: Mutex<()>,
-    advanced: Condvar,
+    write_position_advanced: Condvar,
 }
 
 impl CommitLogWriteWaiters {
     fn wake(&self) {
         let _guard = self.lock.lock();
-        self.advanced.notify_all();
+        self.write_position_advanced.notify_all();
     }
 }
 
@@ -343,26 +346,26 @@ impl BrokerState {
             routes: TopicRouteCache::new(namesrv_client.clone(), &node.config().namesrv_addr),
             namesrv_client,
             replicas: SlaveReplicaSet::new(Arc::clone(&node.clock)),
-            lite: Arc::clone(state_log.lite_subscriptions()),
+            lite_subscriptions: Arc::clone(state_log.lite_subscriptions()),
             node,
             store,
             metadata,
             state_log,
             clients,
-            acks,
+            pending_send_acks: acks,
             suspended_polls: PullRequestHoldService::default(),
             cold_reads: ColdReadLimiter::default(),
             filters: FilterCache::default(),
             schedule,
             half_messages: HalfMessageTable::default(),
-            leases: PopLeaseTable::default(),
+            pop_leases: PopLeaseTable::default(),
             timers,
-            election: OnceLock::new(),
+            controller_mode_state: OnceLock::new(),
             ha_client: SharedHaClientStatus::default(),
             metadata_sync,
             acting_master: ActingMasterState::default(),
-            master_client,
-            pools: DeferredRequestPools::new(),
+            other_masters_client: master_client,
+            pools: SlowRequestResourcePools::new(),
             write_waiters: CommitLogWriteWaiters::default(),
         }
     }
@@ -372,7 +375,7 @@ impl BrokerState {
     pub fn wake_consumers(&self, topic: &str, group: &str) {
         match protocol::lite::parse_queue_name(topic) {
             Some((parent, name)) => {
-                self.lite
+                self.lite_subscriptions
                     .mark_ready(parent, group, name, &self.suspended_polls)
             }
             None => self.suspended_polls.wake_pop(topic, group),
@@ -381,7 +384,7 @@ impl BrokerState {
 
     /// Lets one client of a group, or all, look at each of its lite topics again.
     pub fn dispatch_lite(&self, parent: &str, group: &str, client: Option<&str>) {
-        self.lite.mark_all_ready(
+        self.lite_subscriptions.mark_all_ready(
             |key| {
                 (key.parent_topic, key.group) == (parent, group)
                     && client.is_none_or(|c| c == key.client_id)
@@ -405,7 +408,7 @@ impl BrokerState {
     pub async fn publish_metadata(
         self: &Arc<Self>,
         level: MetadataAckLevel,
-    ) -> Result<u64, DurabilityError> {
+    ) -> Result<u64, DurabilityWaitError> {
         let (state, (sender, receiver)) = (Arc::clone(self), oneshot::channel());
         match level {
             // Sends and heartbeats must not queue behind administrative requests.
@@ -414,12 +417,14 @@ impl BrokerState {
             })),
             MetadataAckLevel::Durable(before) => {
                 // If the pool refuses, the sender is dropped.
-                let _ = self.pools.blocking.run(move || {
+                let _ = self.pools.admin_requests.run(move || {
                     let _ = sender.send(state.wait_metadata_durable(before));
                 });
             }
         }
-        let end = receiver.await.unwrap_or(Err(DurabilityError::Unconfirmed));
+        let end = receiver
+            .await
+            .unwrap_or(Err(DurabilityWaitError::Unconfirmed));
         self.node.registrar.wait_up_to_date().await;
         end
     }
@@ -432,8 +437,9 @@ impl BrokerState {
     /// If this broker is not the master, or its log has no room. The topic stays then.
     pub fn delete_topic(&self, topic: &str) -> Result<(), PutError> {
         self.state_log.delete_topic(topic, || {
-            self.lite.remove_clients(|key, _| key.parent_topic == topic);
-            self.leases.remove_queues(|group, popped, id| {
+            self.lite_subscriptions
+                .remove_clients(|key, _| key.parent_topic == topic);
+            self.pop_leases.remove_queues(|group, popped, id| {
                 let parent = protocol::lite::parse_queue_name(popped).map(|(parent, _)| parent);
                 parent == Some(topic) || id.topic_kind.topic(group, popped) == topic
             });
@@ -447,7 +453,8 @@ impl BrokerState {
     /// The same for a consumer group. Its offsets are deleted only if `offsets` is set.
     pub fn delete_group(&self, group: &str, offsets: bool) -> Result<(), PutError> {
         self.state_log.delete_group(group, offsets)?;
-        self.lite.remove_clients(|key, _| key.group == group);
+        self.lite_subscriptions
+            .remove_clients(|key, _| key.group == group);
         self.metadata.offsets.persist(&self.metadata.config_writer);
         self.node.stats.remove_group(group);
         Ok(())
@@ -456,19 +463,19 @@ impl BrokerState {
     /// Runs an administrative change of offsets, request modes or deletions, and waits until its
     /// record is as safe as a send. A synchronous master without a slave does not wait for one,
     /// because consumption goes on without it. Blocks.
-    pub fn change_state<T, E: From<DurabilityError>>(
+    pub fn change_state<T, E: From<DurabilityWaitError>>(
         &self,
         change: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, E> {
         let before = self.log_end();
         if !self.node.is_master() {
-            return Err(DurabilityError::NotMaster.into());
+            return Err(DurabilityWaitError::NotMaster.into());
         }
         let result = change();
         // The role may have ended while the change waited.
         self.state_log.discard_unlogged();
         let result = result?;
-        self.state_log.flush().map_err(DurabilityError::from)?;
+        self.state_log.flush().map_err(DurabilityWaitError::from)?;
         let end = self.store.appended_offset();
         // This comes first: a deleted topic stays blocked until the sync, also if no slave answers.
         self.wait_metadata_durable(before)?;
@@ -477,28 +484,31 @@ impl BrokerState {
     }
 
     /// Call this before a change, for [`MetadataAckLevel::Durable`].
-    pub fn log_end(&self) -> CommitLogEnd {
-        CommitLogEnd {
-            ack_epoch: self.acks.epoch(),
-            offset: self.store.appended_offset(),
+    pub fn log_end(&self) -> CommitLogEndSnapshot {
+        CommitLogEndSnapshot {
+            ack_epoch: self.pending_send_acks.epoch(),
+            phy_offset: self.store.appended_offset(),
         }
     }
 
     /// These records are also synced with `ASYNC_FLUSH`, as Apache's broker syncs its files.
-    fn wait_metadata_durable(&self, before: CommitLogEnd) -> Result<u64, DurabilityError> {
+    fn wait_metadata_durable(
+        &self,
+        before: CommitLogEndSnapshot,
+    ) -> Result<u64, DurabilityWaitError> {
         let end = self.state_log.flush_metadata()?;
         if !self.store.wait_flushed(end, INNER_PUT_TIMEOUT) {
-            return Err(DurabilityError::Unconfirmed);
+            return Err(DurabilityWaitError::Unconfirmed);
         }
         if !self.node.elects_master() {
             return self.wait_durable(end, before.ack_epoch).map(|_| end);
         }
         // A replaced master may find nothing to change in its old tables. Only a record that is
         // confirmed after the request has arrived shows that they are current (Raft paper, section 8).
-        if self.store.appended_offset() == before.offset {
+        if self.store.appended_offset() == before.phy_offset {
             self.state_log.append_no_op()?;
         }
-        self.wait_durable(end.max(before.offset + 1), before.ack_epoch)
+        self.wait_durable(end.max(before.phy_offset + 1), before.ack_epoch)
             .map(|_| end)
     }
 
@@ -557,13 +567,15 @@ impl BrokerState {
     /// Blocks until the log up to `end` is as safe as an acknowledged send. Returns the response
     /// code of such a send: success, or SLAVE_NOT_AVAILABLE. `epoch` is
     /// [`PendingSendAckTable::epoch`] from before the append.
-    pub fn wait_durable(&self, end: u64, epoch: u64) -> Result<i32, DurabilityError> {
+    pub fn wait_durable(&self, end: u64, epoch: u64) -> Result<i32, DurabilityWaitError> {
         let (level, code) = self.ack_level(&self.node.config(), false, end);
         self.store.drive();
         let is_safe = self.wait_for_log(epoch, REPLICATION_POLL_INTERVAL, || {
             self.reached(level) >= end
         });
-        is_safe.then_some(code).ok_or(DurabilityError::Unconfirmed)
+        is_safe
+            .then_some(code)
+            .ok_or(DurabilityWaitError::Unconfirmed)
     }
 
     /// Changes the configuration in memory.
@@ -587,7 +599,7 @@ impl BrokerState {
         if (&after.region_id, after.trace_on) != (&before.region_id, before.trace_on) {
             let host = self.node.store_host();
             let writer = SendResponseEncoder::new(host, &after.region_id, after.trace_on);
-            self.acks.set_writer(writer);
+            self.pending_send_acks.set_writer(writer);
         }
     }
 
@@ -610,9 +622,9 @@ impl BrokerState {
     }
 
     /// Whether the broker accepts sends. The store may still refuse them.
-    pub fn accepts_sends(&self) -> Result<(), BrokerUnavailable> {
+    pub fn accepts_sends(&self) -> Result<(), MasterUnavailableReason> {
         if self.node.phase() != BrokerLifecyclePhase::Running {
-            return Err(BrokerUnavailable::NotRunning(
+            return Err(MasterUnavailableReason::NotRunning(
                 self.node.settings.advertised_ip,
             ));
         }
@@ -627,16 +639,16 @@ impl BrokerState {
 
     /// Whether this is a master that hears neither the controller nor its slaves.
     pub fn is_isolated(&self) -> bool {
-        let election = self.election.get();
+        let election = self.controller_mode_state.get();
         election.is_some_and(|e| e.replica().is_isolated(self.node.clock.monotonic()))
     }
 
     #[cold]
-    fn too_few_in_sync(&self) -> BrokerUnavailable {
+    fn too_few_in_sync(&self) -> MasterUnavailableReason {
         if self.is_isolated() {
-            return BrokerUnavailable::Isolated;
+            return MasterUnavailableReason::Isolated;
         }
-        BrokerUnavailable::TooFewInSync {
+        MasterUnavailableReason::TooFewInSync {
             required: required_replicas(&self.node.config()),
         }
     }
@@ -651,13 +663,13 @@ impl BrokerState {
 
     /// The response to a request that only a master serves. A configured slave answers like
     /// upstream's; in a dledger group the response says that this member is not the leader.
-    pub fn not_master(&self) -> BrokerUnavailable {
+    pub fn not_master(&self) -> MasterUnavailableReason {
         match self.node.role.role() {
-            ReplicaRole::Slave if !self.node.elects_master() => BrokerUnavailable::FixedSlave,
-            ReplicaRole::Slave => BrokerUnavailable::NotLeader,
+            ReplicaRole::Slave if !self.node.elects_master() => MasterUnavailableReason::FixedSlave,
+            ReplicaRole::Slave => MasterUnavailableReason::NotLeader,
             _ => match self.node.catch_up_reason() {
-                Some(reason) => BrokerUnavailable::CatchingUp(reason),
-                None => BrokerUnavailable::NoMaster,
+                Some(reason) => MasterUnavailableReason::CatchingUp(reason),
+                None => MasterUnavailableReason::NoMaster,
             },
         }
     }
@@ -677,11 +689,11 @@ impl BrokerState {
         let mut marks = self.store.watermarks();
         marks.confirm = marks.confirm.max(committed);
         let replicated = self.replicas.replicated_position();
-        self.acks.begin_epoch(marks, replicated);
+        self.pending_send_acks.begin_epoch(marks, replicated);
         self.state_log.end_writing();
         self.schedule.roll_back();
         self.half_messages.invalidate();
-        self.leases.invalidate();
+        self.pop_leases.invalidate();
         self.timers.roll_back();
         self.write_waiters.wake();
     }
@@ -708,22 +720,31 @@ impl BrokerState {
     /// The same for any condition. It is checked when a watermark moves, and every `interval`.
     fn wait_for_log(&self, epoch: u64, interval: Duration, is_reached: impl Fn() -> bool) -> bool {
         if is_reached() {
-            return epoch == self.acks.epoch();
+            return epoch == self.pending_send_acks.epoch();
         }
-        let is_done =
-            || is_reached() || self.store.poisoned().is_some() || self.acks.epoch() != epoch;
+        let is_done = || {
+            is_reached()
+                || self.store.poisoned().is_some()
+                || self.pending_send_acks.epoch() != epoch
+        };
         self.node.clock.wait(&is_done, &mut || {
             let deadline = runtime::time::now() + INNER_PUT_TIMEOUT;
-            self.write_waiters.waiting.fetch_add(1, Ordering::SeqCst);
+            self.write_waiters
+                .waiter_count
+                .fetch_add(1, Ordering::SeqCst);
             let mut guard = self.write_waiters.lock.lock();
             while !is_done() && runtime::time::now() < deadline {
                 let until = deadline.min(runtime::time::now() + interval);
-                self.write_waiters.advanced.wait_until(&mut guard, until);
+                self.write_waiters
+                    .write_position_advanced
+                    .wait_until(&mut guard, until);
             }
             drop(guard);
-            self.write_waiters.waiting.fetch_sub(1, Ordering::SeqCst);
+            self.write_waiters
+                .waiter_count
+                .fetch_sub(1, Ordering::SeqCst);
         });
-        is_reached() && epoch == self.acks.epoch()
+        is_reached() && epoch == self.pending_send_acks.epoch()
     }
 
     /// Called when a watermark has moved. Sends the responses that were waiting for it, on this
@@ -731,22 +752,22 @@ impl BrokerState {
     pub fn watermark_moved(self: &Arc<Self>, marks: &CommitLogWatermarks, elsewhere: bool) {
         if elsewhere {
             let state = Arc::clone(self);
-            self.pools.blocking.runtime.spawn(async move {
+            self.pools.admin_requests.runtime.spawn(async move {
                 let marks = state.store.watermarks();
                 state
-                    .acks
+                    .pending_send_acks
                     .release(&marks, state.replicas.replicated_position());
             });
         } else {
-            self.acks
+            self.pending_send_acks
                 .release(marks, self.replicas.replicated_position());
         }
-        if marks.poisoned {
+        if marks.has_store_failed {
             let reason = self.store.poisoned();
-            self.acks
+            self.pending_send_acks
                 .fail_all(reason.as_deref().unwrap_or("the store failed"));
         }
-        if self.write_waiters.waiting.load(Ordering::SeqCst) > 0 {
+        if self.write_waiters.waiter_count.load(Ordering::SeqCst) > 0 {
             self.write_waiters.wake();
         }
     }

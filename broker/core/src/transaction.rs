@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use runtime::sync::{Condvar, Mutex};
 
-use crate::service::ServiceSignal;
+use crate::service::ServiceWakeupSignal;
 
 /// The table has the states of this many half messages before the first open one.
 const REMEMBERED: i64 = 1 << 20;
@@ -45,13 +45,13 @@ struct HalfMessageStateBitmap {
     /// Offset of the first state, a multiple of [`STATES_PER_WORD`].
     first_offset: i64,
     /// The highest end of the half queue that is known. The table never grows beyond it.
-    half_queue_end: i64,
+    half_queue_max_offset: i64,
     words: VecDeque<u64>,
     /// From this offset on, the table knows every decision about a message and its original.
-    complete_from_offset: i64,
+    all_decisions_known_from_offset: i64,
     /// Finished messages that were [`DISTANT`] and may have copies, with `half_queue_end` at that
     /// time.
-    finished_far_behind: BTreeMap<i64, i64>,
+    old_finished_half_offsets: BTreeMap<i64, i64>,
 }
 
 impl HalfMessageStateBitmap {
@@ -59,8 +59,8 @@ impl HalfMessageStateBitmap {
         let offset = (complete_from_offset - REMEMBERED).max(0);
         Self {
             first_offset: offset - offset % STATES_PER_WORD,
-            half_queue_end,
-            complete_from_offset,
+            half_queue_max_offset: half_queue_end,
+            all_decisions_known_from_offset: complete_from_offset,
             ..Self::default()
         }
     }
@@ -79,7 +79,7 @@ impl HalfMessageStateBitmap {
             .and_then(|(word, shift)| Some(self.words.get(word)? >> shift & 3));
         match bits {
             Some(1) => HalfMessageState::Finished,
-            _ if self.finished_far_behind.contains_key(&offset) => HalfMessageState::Finished,
+            _ if self.old_finished_half_offsets.contains_key(&offset) => HalfMessageState::Finished,
             Some(2) => HalfMessageState::Moved,
             _ => HalfMessageState::Open,
         }
@@ -88,13 +88,17 @@ impl HalfMessageStateBitmap {
     /// Sets the state of an existing message. Other offsets are ignored.
     fn set(&mut self, offset: i64, half_state: HalfMessageState) {
         if half_state != HalfMessageState::Finished {
-            self.finished_far_behind.remove(&offset);
-        } else if self.half_queue_end - offset > DISTANT
-            && (offset < self.complete_from_offset || self.get(offset) == HalfMessageState::Moved)
+            self.old_finished_half_offsets.remove(&offset);
+        } else if self.half_queue_max_offset - offset > DISTANT
+            && (offset < self.all_decisions_known_from_offset
+                || self.get(offset) == HalfMessageState::Moved)
         {
-            self.finished_far_behind.insert(offset, self.half_queue_end);
+            self.old_finished_half_offsets
+                .insert(offset, self.half_queue_max_offset);
         }
-        let Some((word, shift)) = self.place(offset).filter(|_| offset < self.half_queue_end)
+        let Some((word, shift)) = self
+            .place(offset)
+            .filter(|_| offset < self.half_queue_max_offset)
         else {
             return;
         };
@@ -128,7 +132,8 @@ impl HalfMessageStateBitmap {
         while self.first_offset + STATES_PER_WORD <= offset && self.words.pop_front().is_some() {
             self.first_offset += STATES_PER_WORD;
         }
-        self.finished_far_behind.retain(|_, end| *end >= offset);
+        self.old_finished_half_offsets
+            .retain(|_, end| *end >= offset);
     }
 }
 
@@ -162,7 +167,7 @@ impl HalfMessageTableLoader {
     /// So a late commit here does not deliver them a second time. Call this after all op messages.
     /// Returns their offsets.
     pub fn finish_escaped(&mut self, range: Range<i64>) -> Vec<i64> {
-        let end = range.end.min(self.half_states.half_queue_end);
+        let end = range.end.min(self.half_states.half_queue_max_offset);
         let mut next = range.start.max(self.half_states.first_offset);
         let mut finished = Vec::new();
         while let Some(offset) = self.half_states.next_open(next, end) {
@@ -176,11 +181,11 @@ impl HalfMessageTableLoader {
 
 /// The offsets that identify a half message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HalfMessageOffsetAndOrigin {
+pub struct HalfMessageAndOriginalOffsets {
     /// Offset of this message in the half queue.
     pub queue_offset: i64,
     /// If this is a copy, the offset of the original message, otherwise its own.
-    pub origin_offset: i64,
+    pub original_queue_offset: i64,
 }
 
 /// The result of [`HalfMessageTable::finish`].
@@ -196,15 +201,15 @@ pub enum FinishHalfMessageOutcome {
     /// [`HalfMessageTable::finish_undecided`] finishes it.
     Forgotten,
     /// The transaction is finished by this call, which [`HalfMessageTable::undo_finish`] can undo.
-    Now(FinishHalfMessageUndo),
+    Now(HalfMessageStateUndoRecord),
 }
 
 /// The states before the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FinishHalfMessageUndo {
-    half: HalfMessageOffsetAndOrigin,
+pub struct HalfMessageStateUndoRecord {
+    half: HalfMessageAndOriginalOffsets,
     previous_state: HalfMessageState,
-    previous_origin_state: HalfMessageState,
+    previous_state_of_original: HalfMessageState,
 }
 
 /// The ends of half queue, op queue and log. Read the op queue's end first, so that its messages
@@ -230,51 +235,55 @@ struct HalfMessageTableInner {
     /// value are ignored.
     generation: u64,
     /// The first half message that may be open.
-    first_open_offset: i64,
+    first_unresolved_offset: i64,
     half_states: HalfMessageStateBitmap,
-    /// The value of `first_open_offset` at the last call of [`HalfMessageTable::advance`].
-    previous_first_open: i64,
+    /// The value of `first_unresolved_offset` at the last call of [`HalfMessageTable::advance`].
+    previous_unresolved_offset: i64,
     /// The next offset to commit, and a position in the log. The offset may be committed once the
     /// log is safe up to this position, because the op messages for all half messages below the
     /// offset are before it.
-    pending_commit: Option<(i64, u64)>,
+    pending_offset_commit: Option<(i64, u64)>,
     /// Pairs of offsets `(half, op)`: all op messages below `op` refer to half messages below
     /// `half`.
     half_op_checkpoints: VecDeque<(i64, i64)>,
-    committed: HalfAndOpConsumerOffsets,
+    committed_offsets: HalfAndOpConsumerOffsets,
     /// Retention waits for the open messages before this position of the log.
-    expiring_log_end: Option<u64>,
+    expiring_below_phy_offset: Option<u64>,
 }
 
 impl HalfMessageTableInner {
-    fn is_finished(&self, half: HalfMessageOffsetAndOrigin) -> bool {
-        [half.queue_offset, half.origin_offset]
+    fn is_finished(&self, half: HalfMessageAndOriginalOffsets) -> bool {
+        [half.queue_offset, half.original_queue_offset]
             .iter()
             .any(|offset| self.half_states.get(*offset) == HalfMessageState::Finished)
     }
 
-    fn finish(&mut self, half: HalfMessageOffsetAndOrigin, end: i64) -> FinishHalfMessageOutcome {
+    fn finish(
+        &mut self,
+        half: HalfMessageAndOriginalOffsets,
+        end: i64,
+    ) -> FinishHalfMessageOutcome {
         if !self.is_loaded {
             return FinishHalfMessageOutcome::NotKnown;
         }
-        if half.queue_offset.max(half.origin_offset) >= end {
+        if half.queue_offset.max(half.original_queue_offset) >= end {
             return FinishHalfMessageOutcome::NoSuchMessage;
         }
-        self.half_states.half_queue_end = self.half_states.half_queue_end.max(end);
-        let undo = FinishHalfMessageUndo {
+        self.half_states.half_queue_max_offset = self.half_states.half_queue_max_offset.max(end);
+        let undo = HalfMessageStateUndoRecord {
             half,
             previous_state: self.half_states.get(half.queue_offset),
-            previous_origin_state: self.half_states.get(half.origin_offset),
+            previous_state_of_original: self.half_states.get(half.original_queue_offset),
         };
         if undo.previous_state == HalfMessageState::Finished
-            || undo.previous_origin_state == HalfMessageState::Finished
+            || undo.previous_state_of_original == HalfMessageState::Finished
         {
             return FinishHalfMessageOutcome::Already;
         }
         self.half_states
             .set(half.queue_offset, HalfMessageState::Finished);
         self.half_states
-            .set(half.origin_offset, HalfMessageState::Finished);
+            .set(half.original_queue_offset, HalfMessageState::Finished);
         FinishHalfMessageOutcome::Now(undo)
     }
 
@@ -282,28 +291,30 @@ impl HalfMessageTableInner {
     /// are committed next.
     fn restore_state(&mut self, offset: i64, half_state: HalfMessageState) {
         self.half_states.set(offset, half_state);
-        if half_state == HalfMessageState::Open && offset >= self.half_states.complete_from_offset {
-            self.first_open_offset = self.first_open_offset.min(offset);
-            self.previous_first_open = self.previous_first_open.min(offset);
-            self.pending_commit = self
-                .pending_commit
+        if half_state == HalfMessageState::Open
+            && offset >= self.half_states.all_decisions_known_from_offset
+        {
+            self.first_unresolved_offset = self.first_unresolved_offset.min(offset);
+            self.previous_unresolved_offset = self.previous_unresolved_offset.min(offset);
+            self.pending_offset_commit = self
+                .pending_offset_commit
                 .map(|(half, log)| (half.min(offset), log));
         }
     }
 
-    /// Moves `first_open_offset` to the first open message.
+    /// Moves `first_unresolved_offset` to the first open message.
     fn move_begin(&mut self, end: i64) {
-        let end = end.max(self.first_open_offset);
-        self.first_open_offset = self
+        let end = end.max(self.first_unresolved_offset);
+        self.first_unresolved_offset = self
             .half_states
-            .next_open(self.first_open_offset, end)
+            .next_open(self.first_unresolved_offset, end)
             .unwrap_or(end);
-        self.half_states.complete_from_offset = self
+        self.half_states.all_decisions_known_from_offset = self
             .half_states
-            .complete_from_offset
-            .max(self.first_open_offset - COMPLETE);
+            .all_decisions_known_from_offset
+            .max(self.first_unresolved_offset - COMPLETE);
         self.half_states
-            .forget_before(self.first_open_offset - REMEMBERED);
+            .forget_before(self.first_unresolved_offset - REMEMBERED);
     }
 }
 
@@ -313,10 +324,10 @@ pub struct HalfMessageTable {
     table: Mutex<HalfMessageTableInner>,
     /// Notified when the table was read.
     loaded: Condvar,
-    signal: Arc<ServiceSignal>,
+    signal: Arc<ServiceWakeupSignal>,
     /// Offsets at which a slave has sent the open messages to another master, while the master was
     /// away. The slave keeps them until the master is back, the master until it has logged them.
-    escaped_offsets: Mutex<Vec<Range<i64>>>,
+    escaped_half_offset_ranges: Mutex<Vec<Range<i64>>>,
 }
 
 impl HalfMessageTable {
@@ -342,9 +353,9 @@ impl HalfMessageTable {
         *table = HalfMessageTableInner {
             is_loaded: true,
             generation,
-            first_open_offset: reading.start_offsets.half,
-            previous_first_open: reading.start_offsets.half,
-            committed: reading.start_offsets,
+            first_unresolved_offset: reading.start_offsets.half,
+            previous_unresolved_offset: reading.start_offsets.half,
+            committed_offsets: reading.start_offsets,
             half_states: reading.half_states,
             ..HalfMessageTableInner::default()
         };
@@ -354,7 +365,7 @@ impl HalfMessageTable {
 
     /// Notes that a slave has sent the open messages of this range to another master.
     pub fn record_escaped(&self, range: Range<i64>) {
-        let mut escaped = self.escaped_offsets.lock();
+        let mut escaped = self.escaped_half_offset_ranges.lock();
         match escaped.last_mut() {
             Some(last) if last.end == range.start => last.end = range.end,
             _ => escaped.push(range),
@@ -363,23 +374,23 @@ impl HalfMessageTable {
 
     /// The ranges of [`Self::record_escaped`].
     pub fn escaped_offsets(&self) -> Vec<Range<i64>> {
-        self.escaped_offsets.lock().clone()
+        self.escaped_half_offset_ranges.lock().clone()
     }
 
     /// Forgets them, because the master has taken them over.
     pub fn forget_escaped(&self) {
-        self.escaped_offsets.lock().clear();
+        self.escaped_half_offset_ranges.lock().clear();
     }
 
     /// Asks that open messages before this position are copied to the end of the log.
     pub fn request_release(&self, position: u64) {
-        self.table.lock().expiring_log_end = Some(position);
+        self.table.lock().expiring_below_phy_offset = Some(position);
         self.signal.wake();
     }
 
     /// Takes the position of [`Self::request_release`].
     pub fn take_release_request(&self) -> Option<u64> {
-        self.table.lock().expiring_log_end.take()
+        self.table.lock().expiring_below_phy_offset.take()
     }
 
     /// Whether the table has been read.
@@ -396,16 +407,22 @@ impl HalfMessageTable {
     }
 
     /// Woken when the table is cleared, or a release is requested.
-    pub fn signal(&self) -> &Arc<ServiceSignal> {
+    pub fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.signal
     }
 
     /// Finishes a transaction, because its producer has committed it or rolled it back. If several
     /// threads do this at the same time, only one gets [`FinishHalfMessageOutcome::Now`]. `end` is
     /// the end of the half queue.
-    pub fn finish(&self, half: HalfMessageOffsetAndOrigin, end: i64) -> FinishHalfMessageOutcome {
+    pub fn finish(
+        &self,
+        half: HalfMessageAndOriginalOffsets,
+        end: i64,
+    ) -> FinishHalfMessageOutcome {
         let mut table = self.table.lock();
-        if half.queue_offset < table.half_states.complete_from_offset && !table.is_finished(half) {
+        if half.queue_offset < table.half_states.all_decisions_known_from_offset
+            && !table.is_finished(half)
+        {
             return FinishHalfMessageOutcome::Forgotten;
         }
         table.finish(half, end)
@@ -414,33 +431,38 @@ impl HalfMessageTable {
     /// Like [`Self::finish`], for a message about which the op queue has no decision.
     pub fn finish_undecided(
         &self,
-        half: HalfMessageOffsetAndOrigin,
+        half: HalfMessageAndOriginalOffsets,
         end: i64,
     ) -> FinishHalfMessageOutcome {
         self.table.lock().finish(half, end)
     }
 
     /// Undoes [`Self::finish`], because the commit or rollback could not be stored.
-    pub fn undo_finish(&self, undo: FinishHalfMessageUndo) {
+    pub fn undo_finish(&self, undo: HalfMessageStateUndoRecord) {
         let mut table = self.table.lock();
         table.restore_state(undo.half.queue_offset, undo.previous_state);
-        table.restore_state(undo.half.origin_offset, undo.previous_origin_state);
+        table.restore_state(
+            undo.half.original_queue_offset,
+            undo.previous_state_of_original,
+        );
     }
 
     /// Whether the transaction is committed or rolled back. This is also true for a copy if the
     /// producer has answered for an earlier copy.
-    pub fn is_finished(&self, half: HalfMessageOffsetAndOrigin) -> bool {
+    pub fn is_finished(&self, half: HalfMessageAndOriginalOffsets) -> bool {
         self.table.lock().is_finished(half)
     }
 
     /// Marks an open half message as moved. Returns false if it is not open any more.
     /// `end` is the end of the half queue.
-    pub fn mark_moved(&self, half: HalfMessageOffsetAndOrigin, end: i64) -> bool {
+    pub fn mark_moved(&self, half: HalfMessageAndOriginalOffsets, end: i64) -> bool {
         let mut table = self.table.lock();
-        table.half_states.half_queue_end = table.half_states.half_queue_end.max(end);
+        table.half_states.half_queue_max_offset = table.half_states.half_queue_max_offset.max(end);
         let is_open =
             table.is_loaded && table.half_states.get(half.queue_offset) == HalfMessageState::Open;
-        if is_open && table.half_states.get(half.origin_offset) == HalfMessageState::Finished {
+        if is_open
+            && table.half_states.get(half.original_queue_offset) == HalfMessageState::Finished
+        {
             table
                 .half_states
                 .set(half.queue_offset, HalfMessageState::Finished);
@@ -455,7 +477,7 @@ impl HalfMessageTable {
     }
 
     /// Undoes [`Self::mark_moved`], unless the producer has decided in between.
-    pub fn reopen(&self, half: HalfMessageOffsetAndOrigin) {
+    pub fn reopen(&self, half: HalfMessageAndOriginalOffsets) {
         let mut table = self.table.lock();
         if table.half_states.get(half.queue_offset) == HalfMessageState::Moved {
             table.restore_state(half.queue_offset, HalfMessageState::Open);
@@ -468,7 +490,7 @@ impl HalfMessageTable {
         if !table.is_loaded {
             return Vec::new();
         }
-        let from = from.max(table.first_open_offset);
+        let from = from.max(table.first_unresolved_offset);
         let first = table.half_states.next_open(from, end);
         std::iter::successors(first, |last| table.half_states.next_open(last + 1, end))
             .take(most)
@@ -482,8 +504,8 @@ impl HalfMessageTable {
             return 0;
         }
         table.move_begin(end);
-        let mut open = u64::try_from(end - table.first_open_offset).unwrap_or(0);
-        let Some((first, shift)) = table.half_states.place(table.first_open_offset) else {
+        let mut open = u64::try_from(end - table.first_unresolved_offset).unwrap_or(0);
+        let Some((first, shift)) = table.half_states.place(table.first_unresolved_offset) else {
             return open;
         };
         let mut mask = u64::MAX << shift;
@@ -510,12 +532,12 @@ impl HalfMessageTable {
         if !table.is_loaded {
             return None;
         }
-        let safe_up_to = table.pending_commit.take_if(|(_, log)| *log <= safe);
-        if table.pending_commit.is_none() {
-            table.pending_commit = Some((table.previous_first_open, ends.commit_log));
+        let safe_up_to = table.pending_offset_commit.take_if(|(_, log)| *log <= safe);
+        if table.pending_offset_commit.is_none() {
+            table.pending_offset_commit = Some((table.previous_unresolved_offset, ends.commit_log));
         }
         table.move_begin(ends.half_queue);
-        table.previous_first_open = table.first_open_offset;
+        table.previous_unresolved_offset = table.first_unresolved_offset;
         if table.half_op_checkpoints.back() != Some(&(ends.half_queue, ends.op_queue)) {
             if table.half_op_checkpoints.len() == MAX_MARKS {
                 table.half_op_checkpoints.pop_back();
@@ -525,7 +547,7 @@ impl HalfMessageTable {
                 .push_back((ends.half_queue, ends.op_queue));
         }
         let (half, _) = safe_up_to?;
-        let mut op = table.committed.op;
+        let mut op = table.committed_offsets.op;
         while let Some((_, passed)) = table
             .half_op_checkpoints
             .pop_front_if(|mark| mark.0 <= half)
@@ -533,8 +555,8 @@ impl HalfMessageTable {
             op = passed;
         }
         let next = HalfAndOpConsumerOffsets { half, op };
-        let changed = table.committed != next;
-        table.committed = next;
+        let changed = table.committed_offsets != next;
+        table.committed_offsets = next;
         changed.then_some(next)
     }
 }
@@ -545,17 +567,17 @@ mod tests {
 
     const END: i64 = 2 * REMEMBERED;
 
-    fn half(queue_offset: i64) -> HalfMessageOffsetAndOrigin {
-        HalfMessageOffsetAndOrigin {
+    fn half(queue_offset: i64) -> HalfMessageAndOriginalOffsets {
+        HalfMessageAndOriginalOffsets {
             queue_offset,
-            origin_offset: queue_offset,
+            original_queue_offset: queue_offset,
         }
     }
 
-    fn copy(queue_offset: i64, origin_offset: i64) -> HalfMessageOffsetAndOrigin {
-        HalfMessageOffsetAndOrigin {
+    fn copy(queue_offset: i64, origin_offset: i64) -> HalfMessageAndOriginalOffsets {
+        HalfMessageAndOriginalOffsets {
             queue_offset,
-            origin_offset,
+            original_queue_offset: origin_offset,
         }
     }
 
@@ -569,7 +591,7 @@ mod tests {
         table
     }
 
-    fn now(finish: FinishHalfMessageOutcome) -> FinishHalfMessageUndo {
+    fn now(finish: FinishHalfMessageOutcome) -> HalfMessageStateUndoRecord {
         match finish {
             FinishHalfMessageOutcome::Now(undo) => undo,
             other => panic!("{other:?}"),
@@ -807,7 +829,7 @@ mod tests {
                 .table
                 .lock()
                 .half_states
-                .finished_far_behind
+                .old_finished_half_offsets
                 .is_empty()
         );
         assert_eq!(

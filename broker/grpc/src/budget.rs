@@ -36,10 +36,10 @@ pub(crate) struct GrpcConnectionMemoryBudget {
     memory: MemoryBudget,
     /// Limit for one message of a request.
     pub(crate) max_request_bytes: usize,
-    waiting_calls: Semaphore,
+    waiting_call_permits: Semaphore,
     /// The responses that hold memory, and some that have ended.
-    responses: Mutex<Vec<(Weak<ResponseSentBytesCounter>, SlowPeerDetector)>>,
-    has_responses: AtomicBool,
+    monitored_responses: Mutex<Vec<(Weak<ResponseSentBytesCounter>, SlowPeerDetector)>>,
+    has_monitored_responses: AtomicBool,
     pub(crate) is_authenticated: AtomicBool,
 }
 
@@ -51,9 +51,9 @@ impl GrpcConnectionMemoryBudget {
         Self {
             memory,
             max_request_bytes,
-            waiting_calls: Semaphore::new(MAX_WAITING_CALLS as usize),
-            responses: Mutex::default(),
-            has_responses: AtomicBool::new(false),
+            waiting_call_permits: Semaphore::new(MAX_WAITING_CALLS as usize),
+            monitored_responses: Mutex::default(),
+            has_monitored_responses: AtomicBool::new(false),
             is_authenticated: AtomicBool::new(false),
         }
     }
@@ -64,11 +64,11 @@ impl GrpcConnectionMemoryBudget {
         if let Some(memory) = requests.try_reserve(bytes) {
             return Some(memory);
         }
-        let _permit = self.waiting_calls.try_acquire().ok()?;
+        let _permit = self.waiting_call_permits.try_acquire().ok()?;
         // HTTP/2 keeps what the client sends meanwhile.
         let _window = self
             .memory
-            .unadmitted_requests
+            .pre_admission_requests
             .try_reserve(CALL_WINDOW as usize)?;
         Some(requests.reserve(bytes).await)
     }
@@ -77,20 +77,23 @@ impl GrpcConnectionMemoryBudget {
     pub(crate) fn count<B>(&self, may_be_long: bool, body: B) -> MemoryAccountedResponseBody<B> {
         let account = may_be_long.then(|| {
             let sent_bytes = Arc::default();
-            let mut responses = self.responses.lock();
+            let mut responses = self.monitored_responses.lock();
             if responses.len() == responses.capacity() {
                 responses.retain(|(response, _)| response.strong_count() > 0);
             }
             responses.push((Arc::downgrade(&sent_bytes), SlowPeerDetector::default()));
-            self.has_responses.store(true, Relaxed);
-            ResponseMemoryAccount {
+            self.has_monitored_responses.store(true, Relaxed);
+            GrpcResponseMemoryTracker {
                 pool: self.memory.responses.clone(),
                 sent_bytes,
                 chunk_remainder: Bytes::new(),
-                pause: None,
+                backpressure_sleep: None,
             }
         });
-        MemoryAccountedResponseBody { body, account }
+        MemoryAccountedResponseBody {
+            body,
+            memory_tracker: account,
+        }
     }
 
     /// Ready when the connection must be closed, because it does not take a response while others
@@ -100,12 +103,12 @@ impl GrpcConnectionMemoryBudget {
         cx: &mut Context<'_>,
         review: &mut Option<Pin<Box<Sleep>>>,
     ) -> Poll<()> {
-        while self.has_responses.load(Relaxed) {
+        while self.has_monitored_responses.load(Relaxed) {
             let due = review.get_or_insert_with(|| Box::pin(sleep(REVIEW_INTERVAL)));
             ready!(due.as_mut().poll(cx));
             *review = None;
             let (now, mut is_stalled) = (Instant::now(), false);
-            let mut responses = self.responses.lock();
+            let mut responses = self.monitored_responses.lock();
             responses.retain_mut(|(response, detector)| {
                 let Some(progress) = response.upgrade() else {
                     return false;
@@ -114,7 +117,8 @@ impl GrpcConnectionMemoryBudget {
                 is_stalled |= detector.is_stalled(true, now);
                 true
             });
-            self.has_responses.store(!responses.is_empty(), Relaxed);
+            self.has_monitored_responses
+                .store(!responses.is_empty(), Relaxed);
             if is_stalled && self.memory.responses.is_exhausted() {
                 self.memory.responses.count_eviction();
                 return Poll::Ready(());
@@ -127,15 +131,15 @@ impl GrpcConnectionMemoryBudget {
 /// A response whose encoded messages are counted until they are written.
 pub(crate) struct MemoryAccountedResponseBody<B> {
     body: B,
-    account: Option<ResponseMemoryAccount>,
+    memory_tracker: Option<GrpcResponseMemoryTracker>,
 }
 
-struct ResponseMemoryAccount {
+struct GrpcResponseMemoryTracker {
     pool: MemoryPool,
     sent_bytes: Arc<ResponseSentBytesCounter>,
     /// What is left of the current chunk.
     chunk_remainder: Bytes,
-    pause: Option<Pin<Box<Sleep>>>,
+    backpressure_sleep: Option<Pin<Box<Sleep>>>,
 }
 
 /// A chunk that keeps its response under review, also after the body has ended.
@@ -158,7 +162,10 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for MemoryAccounted
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let Self { body, account } = &mut *self;
+        let Self {
+            body,
+            memory_tracker: account,
+        } = &mut *self;
         let Some(account) = account else {
             return Pin::new(body).poll_frame(cx);
         };
@@ -171,10 +178,10 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for MemoryAccounted
                     .sent_bytes
                     .store(memory::MIN_PROGRESS_BYTES, Relaxed);
                 let pause = account
-                    .pause
+                    .backpressure_sleep
                     .get_or_insert_with(|| Box::pin(sleep(OVERDRAFT_PAUSE)));
                 ready!(pause.as_mut().poll(cx));
-                account.pause = None;
+                account.backpressure_sleep = None;
             }
             let Some(Ok(frame)) = ready!(Pin::new(body).poll_frame(cx)) else {
                 return Poll::Ready(None);
@@ -201,8 +208,8 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for MemoryAccounted
     }
 
     fn is_end_stream(&self) -> bool {
-        let has_rest = |account: &ResponseMemoryAccount| !account.chunk_remainder.is_empty();
-        self.body.is_end_stream() && !self.account.as_ref().is_some_and(has_rest)
+        let has_rest = |account: &GrpcResponseMemoryTracker| !account.chunk_remainder.is_empty();
+        self.body.is_end_stream() && !self.memory_tracker.as_ref().is_some_and(has_rest)
     }
 }
 

@@ -20,5 +20,6 @@ mod wire;
 pub use server::{GrpcServerLimits, serve};
 pub use service::{GrpcCallContext, MessagingService, WeakGrpcConnection};
 pub use wire::{
-    GrpcError, GrpcRequestStream, GrpcResponseChunk, GrpcResponseChunks, TelemetryCommandStream,
+    GrpcError, GrpcRequestStream, GrpcResponseChunk, GrpcResponseChunkStream,
+    TelemetryCommandStream,
 };

@@ -43,13 +43,13 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct GrpcServerLimits {
     /// Open connections; a further one replaces the oldest without an authenticated call, or is
     /// closed at once.
-    pub connections: usize,
+    pub max_connections: usize,
     /// Requests of a connection at the same time; others wait.
-    pub concurrent_requests: u32,
+    pub max_requests_per_connection: u32,
     /// Bytes of a request.
-    pub request_bytes: usize,
+    pub max_request_bytes: usize,
     /// How long requests may go on after a shutdown was requested.
-    pub shutdown_linger: Duration,
+    pub shutdown_grace_period: Duration,
     /// Memory for requests and unsent responses.
     pub memory: MemoryBudget,
 }
@@ -68,7 +68,7 @@ pub async fn serve<S, A, F, IO>(
     F: Future<Output = Option<(IO, SocketAddr)>> + Send + 'static,
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let mut connections = ConnectionTaskSet::new(limits.connections);
+    let mut connections = ConnectionTaskSet::new(limits.max_connections);
     let end = ShutdownSignal::default();
     loop {
         let accepted = tokio::select! {
@@ -83,9 +83,10 @@ pub async fn serve<S, A, F, IO>(
                 let accepted = accept(stream, peer);
                 let budget = Arc::new(GrpcConnectionMemoryBudget::new(
                     limits.memory.clone(),
-                    limits.request_bytes,
+                    limits.max_request_bytes,
                 ));
-                let (known, requests) = (Arc::downgrade(&budget), limits.concurrent_requests);
+                let (known, requests) =
+                    (Arc::downgrade(&budget), limits.max_requests_per_connection);
                 let is_identified = move || {
                     known
                         .upgrade()
@@ -114,7 +115,7 @@ pub async fn serve<S, A, F, IO>(
     end.is_triggered.store(true, Ordering::Release);
     end.token.cancel();
     let all = async { while connections.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(limits.shutdown_linger, all).await;
+    let _ = tokio::time::timeout(limits.shutdown_grace_period, all).await;
 }
 
 /// The end of all connections. Reading the flag is cheaper than asking the token, which a

@@ -6,7 +6,7 @@ use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HeaderName};
 
 use crate::message::*;
-use crate::wire::{GrpcError, GrpcRequestStream, GrpcResponseChunks, TelemetryCommandStream};
+use crate::wire::{GrpcError, GrpcRequestStream, GrpcResponseChunkStream, TelemetryCommandStream};
 
 static CLIENT_ID: HeaderName = HeaderName::from_static("x-mq-client-id");
 
@@ -153,7 +153,7 @@ pub trait MessagingService: Send + Sync + 'static {
     fn send_message(&self, from: Self::Caller, request: SendMessageRequest) -> impl Future<Output = SendMessageResponse> + Send;
     /// The chunks have [`ReceiveMessageResponse`]s. Each is made when the one before has been
     /// passed on.
-    fn receive_message(&self, from: Self::Caller, request: ReceiveMessageRequest) -> impl Future<Output = Result<GrpcResponseChunks, Status>> + Send;
+    fn receive_message(&self, from: Self::Caller, request: ReceiveMessageRequest) -> impl Future<Output = Result<GrpcResponseChunkStream, Status>> + Send;
     fn ack_message(&self, from: Self::Caller, request: AckMessageRequest) -> impl Future<Output = AckMessageResponse> + Send;
     fn change_invisible_duration(&self, from: Self::Caller, request: ChangeInvisibleDurationRequest) -> impl Future<Output = ChangeInvisibleDurationResponse> + Send;
     fn forward_to_dead_letter_queue(&self, from: Self::Caller, request: ForwardMessageToDeadLetterQueueRequest) -> impl Future<Output = ForwardMessageToDeadLetterQueueResponse> + Send;

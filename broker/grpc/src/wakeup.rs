@@ -15,33 +15,33 @@ const POLLING: u8 = 1;
 const WOKEN: u8 = 2;
 
 #[derive(Default)]
-struct InlineRepollWaker {
-    state: AtomicU8,
-    task: AtomicWaker,
+struct SelfWakeCoalescingWaker {
+    poll_state: AtomicU8,
+    task_waker: AtomicWaker,
 }
 
-impl Wake for InlineRepollWaker {
+impl Wake for SelfWakeCoalescingWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if self.state.fetch_or(WOKEN, Ordering::AcqRel) & POLLING == 0 {
-            self.task.wake();
+        if self.poll_state.fetch_or(WOKEN, Ordering::AcqRel) & POLLING == 0 {
+            self.task_waker.wake();
         }
     }
 }
 
 /// Like [`std::future::poll_fn`], but a wake-up during `poll` calls it again.
 pub(crate) async fn poll_until_idle<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
-    let wakeup = Arc::new(InlineRepollWaker::default());
+    let wakeup = Arc::new(SelfWakeCoalescingWaker::default());
     let waker = Waker::from(Arc::clone(&wakeup));
     std::future::poll_fn(|cx| {
-        wakeup.task.register(cx.waker());
+        wakeup.task_waker.register(cx.waker());
         for _ in 0..MAX_ROUNDS {
-            wakeup.state.swap(POLLING, Ordering::AcqRel);
+            wakeup.poll_state.swap(POLLING, Ordering::AcqRel);
             let polled = poll(&mut Context::from_waker(&waker));
-            if wakeup.state.swap(0, Ordering::AcqRel) & WOKEN == 0 || polled.is_ready() {
+            if wakeup.poll_state.swap(0, Ordering::AcqRel) & WOKEN == 0 || polled.is_ready() {
                 return polled;
             }
         }

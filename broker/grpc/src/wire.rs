@@ -83,7 +83,7 @@ pub struct GrpcRequestStream {
     /// For the last message, if it did not arrive in one piece.
     memory: Option<MemoryReservation>,
     /// Limit for one message.
-    max_bytes: usize,
+    max_message_bytes: usize,
 }
 
 impl GrpcRequestStream {
@@ -94,7 +94,7 @@ impl GrpcRequestStream {
     ) -> Self {
         Self {
             body,
-            max_bytes,
+            max_message_bytes: max_bytes,
             buffer: BytesMut::new(),
             budget,
             memory: None,
@@ -106,7 +106,7 @@ impl GrpcRequestStream {
     pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, GrpcError> {
         self.memory = None;
         loop {
-            if let Some(message) = take(&mut self.buffer, self.max_bytes)? {
+            if let Some(message) = take(&mut self.buffer, self.max_message_bytes)? {
                 if self.memory.is_some() {
                     // The buffer would keep the message's allocation.
                     self.buffer = BytesMut::from(&self.buffer[..]);
@@ -240,7 +240,7 @@ fn put(message: &impl Message, out: &mut BytesMut) {
 pub struct GrpcResponseChunk(BytesMut);
 
 /// The chunks of a response.
-pub type GrpcResponseChunks = Box<dyn Iterator<Item = GrpcResponseChunk> + Send>;
+pub type GrpcResponseChunkStream = Box<dyn Iterator<Item = GrpcResponseChunk> + Send>;
 
 impl GrpcResponseChunk {
     /// For a response of which about so many bytes are left.
@@ -262,7 +262,7 @@ impl GrpcResponseChunk {
 /// The body of a response.
 pub(crate) enum GrpcResponseBody {
     Single(Option<Bytes>),
-    Chunks(GrpcResponseChunks),
+    Chunks(GrpcResponseChunkStream),
     Commands(TelemetryCommandStream),
     Ended,
 }
@@ -282,7 +282,7 @@ impl GrpcResponseBody {
         Self::single(&HeartbeatResponse { status })
     }
 
-    pub(crate) fn chunks(chunks: GrpcResponseChunks) -> GrpcHttpResponse {
+    pub(crate) fn chunks(chunks: GrpcResponseChunkStream) -> GrpcHttpResponse {
         Self::Chunks(chunks).response()
     }
 

@@ -14,14 +14,14 @@ pub(crate) const TIMER_PROPERTIES: &[&str] =
 
 /// The settings for delivery times.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct DeliveryTimeLimits {
+pub(crate) struct TimerDeliveryTimeLimits {
     /// `timerPrecisionMs`.
     pub(crate) precision_ms: i64,
     /// `timerMaxDelaySec`, in ms.
     pub(crate) max_delay_ms: i64,
 }
 
-impl DeliveryTimeLimits {
+impl TimerDeliveryTimeLimits {
     pub(crate) fn new(broker: &BrokerState, config: &BrokerConfig) -> Self {
         Self {
             precision_ms: broker.timers.settings().precision_ms,
@@ -39,7 +39,7 @@ pub(crate) struct IllegalDeliveryTime;
 pub(crate) fn out_ms(
     properties: &[u8],
     now: i64,
-    rules: &DeliveryTimeLimits,
+    rules: &TimerDeliveryTimeLimits,
 ) -> Result<Option<i64>, IllegalDeliveryTime> {
     // A delivered message that a client sends again with all its properties.
     if find_property(properties, TIMER_OUT_MS).is_some() {
@@ -85,7 +85,7 @@ pub(crate) fn set_target(properties: &mut Vec<u8>, topic: &str, queue_id: i32, o
 pub(crate) struct RecallHandle {
     pub(crate) topic: String,
     pub(crate) broker_name: String,
-    pub(crate) deliver_ms: i64,
+    pub(crate) delivery_timestamp_ms: i64,
     pub(crate) unique_key: String,
 }
 
@@ -94,7 +94,7 @@ impl RecallHandle {
         let Self {
             topic,
             broker_name,
-            deliver_ms,
+            delivery_timestamp_ms: deliver_ms,
             unique_key,
         } = self;
         URL_SAFE.encode(format!(
@@ -119,7 +119,7 @@ impl RecallHandle {
             topic: part()?,
             broker_name: part()?,
             // As in upstream, an invalid number counts as a time in the past.
-            deliver_ms: part()?.parse().unwrap_or(-1),
+            delivery_timestamp_ms: part()?.parse().unwrap_or(-1),
             unique_key: part().filter(|key| !key.is_empty())?,
         })
     }
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     const NOW: i64 = 1_797_550_880_095;
-    const RULES: DeliveryTimeLimits = DeliveryTimeLimits {
+    const RULES: TimerDeliveryTimeLimits = TimerDeliveryTimeLimits {
         precision_ms: 1000,
         max_delay_ms: 259_200_000,
     };
@@ -203,7 +203,7 @@ mod tests {
         let handle = RecallHandle {
             topic: "T".to_owned(),
             broker_name: "broker-a".to_owned(),
-            deliver_ms: 1_797_558_080_001,
+            delivery_timestamp_ms: 1_797_558_080_001,
             unique_key: "0A000001000100000000000000000000".to_owned(),
         };
         let text = handle.encode();

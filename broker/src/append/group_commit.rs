@@ -36,7 +36,7 @@ const MAX_BYTES: usize = 128 * 1024;
 pub struct SendAckWriter<'a> {
     broker: &'a BrokerState,
     watermarks: CommitLogWatermarks,
-    replicated_offset: u64,
+    replicated_phy_offset: u64,
     now: Instant,
     has_queued_acks: bool,
 }
@@ -47,7 +47,7 @@ impl<'a> SendAckWriter<'a> {
         Self {
             broker,
             watermarks: broker.store.watermarks(),
-            replicated_offset: broker.replicas.replicated_position(),
+            replicated_phy_offset: broker.replicas.replicated_position(),
             now: Instant::now(),
             has_queued_acks: false,
         }
@@ -62,18 +62,21 @@ impl<'a> SendAckWriter<'a> {
         ids: &mut String,
     ) {
         let broker = self.broker;
-        let writer = broker.acks.encoder();
+        let writer = broker.pending_send_acks.encoder();
         for PendingSendAck { level, ack } in responses {
-            let ready =
-                if level.reached(&self.watermarks, self.replicated_offset) >= ack.end_phy_offset {
-                    Some(broker.acks.check_epoch(level, ack))
-                } else {
-                    let reached = || broker.reached(level);
-                    broker.acks.wait(level, connection, ack, reached)
-                };
+            let ready = if level.reached(&self.watermarks, self.replicated_phy_offset)
+                >= ack.end_phy_offset
+            {
+                Some(broker.pending_send_acks.check_epoch(level, ack))
+            } else {
+                let reached = || broker.reached(level);
+                broker
+                    .pending_send_acks
+                    .wait(level, connection, ack, reached)
+            };
             match ready {
                 Some(answer) => {
-                    writer.write(out, &answer, answer.code, None, ids);
+                    writer.write(out, &answer, answer.response_code, None, ids);
                     let took = self.now.saturating_duration_since(answer.received_at);
                     broker.node.metrics.put_latency.record(took);
                 }
@@ -88,7 +91,7 @@ impl<'a> SendAckWriter<'a> {
         if self.has_queued_acks
             && let Some(reason) = self.broker.store.poisoned()
         {
-            self.broker.acks.fail_all(&reason);
+            self.broker.pending_send_acks.fail_all(&reason);
         }
     }
 }
@@ -104,10 +107,10 @@ struct GroupCommitBatch {
     /// The broker whose log must be written; `None` while nothing was appended.
     broker: Option<Arc<BrokerState>>,
     /// The connections of the responses, each with the number of its responses.
-    connections: Vec<(Arc<Connection>, usize)>,
+    ack_counts_by_connection: Vec<(Arc<Connection>, usize)>,
     acks: Vec<PendingSendAck>,
-    socket_reads: usize,
-    bytes: usize,
+    socket_read_count: usize,
+    request_bytes: usize,
     response_buffer: BytesMut,
     msg_id_buffer: String,
 }
@@ -145,17 +148,17 @@ pub fn enqueue(
     }
     let full = TURN.with_borrow_mut(|turn| {
         turn.broker.get_or_insert_with(|| Arc::clone(broker));
-        turn.socket_reads += 1;
+        turn.socket_read_count += 1;
         if !answers.is_empty() {
-            turn.bytes += answers
+            turn.request_bytes += answers
                 .iter()
                 .map(|one| one.ack.request_bytes)
                 .sum::<usize>();
-            turn.connections
+            turn.ack_counts_by_connection
                 .push((Arc::clone(connection), answers.len()));
             turn.acks.append(answers);
         }
-        turn.socket_reads >= MAX_READS || turn.bytes >= MAX_BYTES
+        turn.socket_read_count >= MAX_READS || turn.request_bytes >= MAX_BYTES
     });
     if full {
         end();
@@ -165,21 +168,21 @@ pub fn enqueue(
 
 /// What must have happened to the log before a request is answered.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct DurabilityTarget {
-    pub(crate) level: SendAckLevel,
+pub(crate) struct ResponseDurabilityRequirement {
+    pub(crate) ack_level: SendAckLevel,
     /// End of the request's records.
     pub(crate) end_phy_offset: u64,
     /// The value of `PendingSendAckTable::epoch` before they were appended.
-    pub(crate) ack_epoch: u64,
+    pub(crate) pending_ack_table_epoch: u64,
 }
 
-impl DurabilityTarget {
+impl ResponseDurabilityRequirement {
     /// For a request that has appended nothing.
     pub(crate) fn nothing(broker: &BrokerState) -> Self {
         Self {
-            level: SendAckLevel::Confirmed,
+            ack_level: SendAckLevel::Confirmed,
             end_phy_offset: 0,
-            ack_epoch: broker.acks.epoch(),
+            pending_ack_table_epoch: broker.pending_send_acks.epoch(),
         }
     }
 
@@ -197,12 +200,12 @@ impl DurabilityTarget {
         received: Instant,
     ) -> Result<(), RequestError> {
         let Self {
-            level,
+            ack_level: level,
             end_phy_offset,
-            ack_epoch,
+            pending_ack_table_epoch: ack_epoch,
         } = self;
         let reached = || broker.reached(level);
-        if reached() < end_phy_offset || broker.acks.epoch() != ack_epoch {
+        if reached() < end_phy_offset || broker.pending_send_acks.epoch() != ack_epoch {
             let notifier = Arc::new(DurabilityWaiter::default());
             let answer = SendAck::with_notifier(
                 Arc::clone(&notifier),
@@ -211,8 +214,11 @@ impl DurabilityTarget {
                 received,
             );
             let mut round = SendAckWriter::new(broker);
-            match broker.acks.wait_detached(level, answer, reached) {
-                Some(answer) => notifier.complete(answer.code, None),
+            match broker
+                .pending_send_acks
+                .wait_detached(level, answer, reached)
+            {
+                Some(answer) => notifier.complete(answer.response_code, None),
                 None => round.has_queued_acks = true,
             }
             round.end();
@@ -265,14 +271,14 @@ pub fn end() {
 
 impl GroupCommitBatch {
     fn run(&mut self) {
-        (self.socket_reads, self.bytes) = (0, 0);
+        (self.socket_read_count, self.request_bytes) = (0, 0);
         let Some(broker) = self.broker.take() else {
             return;
         };
         broker.store.drive();
         let mut round = SendAckWriter::new(&broker);
         let mut answers = self.acks.drain(..);
-        for (connection, count) in self.connections.drain(..) {
+        for (connection, count) in self.ack_counts_by_connection.drain(..) {
             self.response_buffer.clear();
             let these = answers.by_ref().take(count);
             round.write_acks(

@@ -6,7 +6,7 @@
 //! `EndTransactionProcessor`.
 
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
-use broker_core::transaction::{HalfMessageOffsetAndOrigin, HalfMessageState};
+use broker_core::transaction::{HalfMessageAndOriginalOffsets, HalfMessageState};
 use protocol::message::{
     MessageRecordView, find_property, property, push_property, remove_property, set_property,
     sys_flag,
@@ -53,7 +53,7 @@ pub(crate) fn prepare(properties: &mut Vec<u8>, topic: &str, queue_id: i32) {
 
 /// The field of an END_TRANSACTION that differs from its half message. The texts are upstream's.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum HalfMessageMismatch {
+pub(crate) enum EndTransactionFieldMismatch {
     #[error("The producer group wrong")]
     ProducerGroup,
     #[error("The transaction state table offset wrong")]
@@ -70,7 +70,7 @@ pub(crate) struct HalfMessage<'a> {
     pub(crate) real_topic: &'a str,
     pub(crate) queue_id: i32,
     pub(crate) producer_group: &'a str,
-    pub(crate) offset: HalfMessageOffsetAndOrigin,
+    pub(crate) offset: HalfMessageAndOriginalOffsets,
     /// How many times the producer was asked; `None` if never.
     check_times: Option<i32>,
 }
@@ -82,7 +82,10 @@ impl<'a> HalfMessage<'a> {
         (record.topic == TRANS_HALF_TOPIC.as_bytes()).then_some(())?;
         let mut half = Self::of(record)?;
         // A copy comes after its original.
-        half.offset.origin_offset = half.offset.origin_offset.min(half.offset.queue_offset);
+        half.offset.original_queue_offset = half
+            .offset
+            .original_queue_offset
+            .min(half.offset.queue_offset);
         Some(half)
     }
 
@@ -96,9 +99,9 @@ impl<'a> HalfMessage<'a> {
             real_topic: text(property::REAL_TOPIC)?,
             queue_id: i32::try_from(number(property::REAL_QID).unwrap_or(0)).unwrap_or(0),
             producer_group: text(property::PGROUP).unwrap_or_default(),
-            offset: HalfMessageOffsetAndOrigin {
+            offset: HalfMessageAndOriginalOffsets {
                 queue_offset: record.queue_offset,
-                origin_offset: origin.unwrap_or(record.queue_offset),
+                original_queue_offset: origin.unwrap_or(record.queue_offset),
             },
             check_times: text(property::TRANSACTION_CHECK_TIMES)
                 .map(|times| times.trim().parse().unwrap_or(0)),
@@ -121,13 +124,13 @@ impl<'a> HalfMessage<'a> {
         group: &str,
         tran_state_table_offset: i64,
         commit_log_offset: i64,
-    ) -> Result<(), HalfMessageMismatch> {
+    ) -> Result<(), EndTransactionFieldMismatch> {
         if self.producer_group != group {
-            Err(HalfMessageMismatch::ProducerGroup)
+            Err(EndTransactionFieldMismatch::ProducerGroup)
         } else if self.record.queue_offset != tran_state_table_offset {
-            Err(HalfMessageMismatch::QueueOffset)
+            Err(EndTransactionFieldMismatch::QueueOffset)
         } else if self.record.physical_offset != commit_log_offset {
-            Err(HalfMessageMismatch::CommitLogOffset)
+            Err(EndTransactionFieldMismatch::CommitLogOffset)
         } else {
             Ok(())
         }
@@ -140,7 +143,7 @@ impl<'a> HalfMessage<'a> {
         set_property(
             &mut properties,
             property::TRAN_PREPARED_QUEUE_OFFSET,
-            self.offset.origin_offset.to_string().as_bytes(),
+            self.offset.original_queue_offset.to_string().as_bytes(),
         );
         if let Some(times) = check_times {
             set_property(
@@ -166,13 +169,15 @@ impl<'a> HalfMessage<'a> {
         let times = self.check_times();
         // The producer's clock may be wrong, so its time does not count.
         let too_old = record.store_timestamp < round.now_ms.saturating_sub(round.file_reserved_ms);
-        if times >= round.check_max || too_old {
+        if times >= round.max_check_times || too_old {
             return TransactionCheckAction::GiveUp;
         }
         // For the original message, use the time at which the broker stored it. A copy keeps only
         // the producer's time.
         let since = match self.check_times {
-            None if self.offset.queue_offset == self.offset.origin_offset => record.store_timestamp,
+            None if self.offset.queue_offset == self.offset.original_queue_offset => {
+                record.store_timestamp
+            }
             _ => record.born_timestamp.min(record.store_timestamp),
         };
         // If the time is far in the future, the clock was set back. Do not wait in this case.
@@ -186,7 +191,9 @@ impl<'a> HalfMessage<'a> {
             Some(immunity) if is_within(immunity) => {
                 TransactionCheckAction::Wait(since.saturating_add(immunity))
             }
-            None if times == 0 && is_within(round.timeout_ms) => TransactionCheckAction::EndRound,
+            None if times == 0 && is_within(round.transaction_timeout_ms) => {
+                TransactionCheckAction::EndRound
+            }
             _ => TransactionCheckAction::Check(times.saturating_add(1)),
         }
     }
@@ -197,9 +204,9 @@ impl<'a> HalfMessage<'a> {
 pub(crate) struct TransactionCheckParams {
     pub(crate) now_ms: i64,
     /// `transactionTimeOut`.
-    pub(crate) timeout_ms: i64,
+    pub(crate) transaction_timeout_ms: i64,
     /// `transactionCheckMax`.
-    pub(crate) check_max: i32,
+    pub(crate) max_check_times: i32,
     /// `fileReservedTime`. Older half messages may be deleted with their log files.
     pub(crate) file_reserved_ms: i64,
 }
@@ -295,8 +302,8 @@ mod tests {
     fn round(now_ms: i64) -> TransactionCheckParams {
         TransactionCheckParams {
             now_ms,
-            timeout_ms: 6_000,
-            check_max: 15,
+            transaction_timeout_ms: 6_000,
+            max_check_times: 15,
             file_reserved_ms: 72 * 60 * MINUTE,
         }
     }
@@ -416,14 +423,20 @@ mod tests {
         let properties = first.copied_properties(Some(1));
         let bytes = record(TRANS_HALF_TOPIC, b"x", &properties, 0);
         let mut copy = HalfMessage::parse(&bytes).unwrap();
-        assert_eq!((copy.offset.origin_offset, copy.check_times), (5, Some(1)));
+        assert_eq!(
+            (copy.offset.original_queue_offset, copy.check_times),
+            (5, Some(1))
+        );
         copy.offset.queue_offset = 9;
         let again = copy.copied_properties(Some(2));
         let origin = find_property(&again, "TRAN_PREPARED_QUEUE_OFFSET");
         assert_eq!(origin, Some(b"5".as_slice()));
         let resumed = record(TRANS_HALF_TOPIC, b"x", &copy.resumed_properties(), 0);
         let resumed = HalfMessage::parse(&resumed).unwrap();
-        assert_eq!(resumed.offset.origin_offset, resumed.offset.queue_offset);
+        assert_eq!(
+            resumed.offset.original_queue_offset,
+            resumed.offset.queue_offset
+        );
         assert_eq!(resumed.check_times, Some(0));
     }
 

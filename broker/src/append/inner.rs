@@ -10,11 +10,11 @@ use broker_core::metadata::topic::{LEASE_TOPIC, SCHEDULE_TOPIC, Topic, perm};
 use protocol::message::{MessageRecordView, set_property};
 use smallvec::SmallVec;
 use store::{
-    AppendResult, ConsumeQueue, DiskReservePriority, MessageStore, PutError, PutMessage,
+    AppendPriorityOnFullDisk, AppendResult, ConsumeQueue, MessageStore, PutError, PutMessage,
     TIMER_TOPIC, TagsCode,
 };
 
-use super::delivery_time::{DeliveryTimeLimits, out_ms, set_target};
+use super::delivery_time::{TimerDeliveryTimeLimits, out_ms, set_target};
 use super::properties::{scan, tags_code};
 
 /// A message that the broker stores itself, with all its properties.
@@ -96,7 +96,7 @@ pub(crate) fn put_message(
     if !broker.node.is_master() {
         return Err(PutError::Busy("this broker is not the master of its group"));
     }
-    let epoch = broker.acks.epoch();
+    let epoch = broker.pending_send_acks.epoch();
     let appended = append_inner(broker, std::slice::from_ref(message))?;
     if broker.wait_written(appended.end_phy_offset, epoch) {
         Ok(appended)
@@ -110,7 +110,7 @@ pub(crate) fn append_inner(
     broker: &BrokerState,
     messages: &[BrokerProducedMessage<'_>],
 ) -> Result<AppendResult, PutError> {
-    let mut placed: SmallVec<[TargetQueueAndProperties<'_>; 4]> = SmallVec::new();
+    let mut placed: SmallVec<[StoredQueueAndProperties<'_>; 4]> = SmallVec::new();
     for message in messages {
         placed.push(place(broker, message)?);
     }
@@ -133,11 +133,11 @@ pub(crate) fn append_inner(
             keys: placed.keys,
         })
         .collect();
-    append(&broker.store, DiskReservePriority::FollowUp, &puts)
+    append(&broker.store, AppendPriorityOnFullDisk::FollowUp, &puts)
 }
 
 /// The queue and the properties under which a message is stored.
-struct TargetQueueAndProperties<'a> {
+struct StoredQueueAndProperties<'a> {
     queue: Arc<ConsumeQueue>,
     properties: Cow<'a, [u8]>,
     tags_code: TagsCode,
@@ -148,7 +148,7 @@ struct TargetQueueAndProperties<'a> {
 fn place<'a>(
     broker: &BrokerState,
     message: &BrokerProducedMessage<'a>,
-) -> Result<TargetQueueAndProperties<'a>, PutError> {
+) -> Result<StoredQueueAndProperties<'a>, PutError> {
     let seen = scan(message.properties.as_bytes());
     let mut properties = Cow::Borrowed(message.properties.as_bytes());
     let levels = broker.schedule.levels();
@@ -165,9 +165,9 @@ fn place<'a>(
         let tags = TagsCode::Hash(tags_code(&message.properties[seen.tags]));
         // The broker's own copies of a half message do not wait: the message will, after its
         // commit.
-        let may_wait = broker.timers.settings().enabled && message.topic.may_be_sent_to;
+        let may_wait = broker.timers.settings().enabled && message.topic.accepts_client_sends;
         let slot = if seen.has_delivery_time && may_wait {
-            let rules = DeliveryTimeLimits::new(broker, &broker.node.config());
+            let rules = TimerDeliveryTimeLimits::new(broker, &broker.node.config());
             out_ms(&properties, broker.node.clock.now_ms(), &rules)
                 .map_err(|_| PutError::Busy("its delivery time is past, or too far away"))?
         } else {
@@ -186,7 +186,7 @@ fn place<'a>(
             ),
         }
     };
-    Ok(TargetQueueAndProperties {
+    Ok(StoredQueueAndProperties {
         queue,
         properties,
         tags_code,
@@ -198,7 +198,7 @@ fn place<'a>(
 /// Appends either all messages or none.
 pub(crate) fn append(
     store: &MessageStore,
-    priority: DiskReservePriority,
+    priority: AppendPriorityOnFullDisk,
     messages: &[PutMessage<'_>],
 ) -> Result<AppendResult, PutError> {
     match store.append_with(priority, messages) {

@@ -32,9 +32,9 @@ pub(crate) struct ScannedMessageProperties {
     /// Of 5.4's priority messages.
     pub(crate) priority: Option<i32>,
     /// Names light queues.
-    pub(crate) multi_dispatch: bool,
+    pub(crate) is_multi_dispatch: bool,
     /// Holds a property that the broker sets itself or must not store.
-    pub(crate) has_broker_property: bool,
+    pub(crate) has_reserved_property: bool,
 }
 
 /// What was seen in the last messages of a connection. A producer repeats its properties, but for a
@@ -96,13 +96,13 @@ pub(crate) fn scan(bytes: &[u8]) -> ScannedMessageProperties {
                     let priority = std::str::from_utf8(value).unwrap_or_default();
                     seen.priority = priority.parse().ok();
                 }
-                b"INNER_MULTI_DISPATCH" => seen.multi_dispatch = true,
+                b"INNER_MULTI_DISPATCH" => seen.is_multi_dispatch = true,
                 b"TRAN_MSG" => seen.is_transactional = value.eq_ignore_ascii_case(b"true"),
                 b"TIMER_DELIVER_MS" | b"TIMER_DELAY_SEC" | b"TIMER_DELAY_MS" => {
                     seen.has_delivery_time = true
                 }
                 name => {
-                    seen.has_broker_property |=
+                    seen.has_reserved_property |=
                         OWNED_BY_BROKER.iter().any(|own| own.as_bytes() == name)
                 }
             }

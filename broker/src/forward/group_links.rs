@@ -68,7 +68,7 @@ impl MasterConnectionsByBrokerName {
     ) -> Option<Arc<MasterForwardingConnection>> {
         let mut links = self.0.lock();
         let (link, checked) = links.get_mut(group)?;
-        if link.retired.is_cancelled() || link.connection().is_none() {
+        if link.graceful_close_signal.is_cancelled() || link.connection().is_none() {
             return None;
         }
         if checked.elapsed() >= ROUTE_CHECK_INTERVAL {
@@ -78,7 +78,7 @@ impl MasterConnectionsByBrokerName {
             runtime::task::spawn(async move {
                 let master = master_of(&broker, &topic, &group).await;
                 if master.is_some_and(|address| address != link.address) {
-                    link.retired.cancel();
+                    link.graceful_close_signal.cancel();
                 }
             });
         }

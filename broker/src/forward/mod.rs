@@ -66,7 +66,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// When a request goes to the master of a group that elects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ForwardPolicy {
+pub(crate) enum ForwardToMasterPolicy {
     /// Only the master serves it.
     Always,
     /// The same, and a slave with a fixed role forwards it, too.
@@ -83,7 +83,7 @@ pub(crate) enum ForwardPolicy {
 }
 
 /// What happens to a request.
-pub(crate) enum ForwardDecision {
+pub(crate) enum ForwardToMasterDecision {
     /// This broker serves it, or refuses it if it cannot.
     Local,
     /// Decide again after this time. Later requests of the client must wait behind it.
@@ -97,7 +97,7 @@ pub(crate) type MasterToClientRequestHandler =
     Box<dyn Fn(&Arc<Connection>, RemotingCommand) + Send + Sync>;
 
 /// The client for which requests are forwarded.
-pub(crate) trait ForwardedClient {
+pub(crate) trait ForwardedRequestOrigin {
     /// Its id in the tables of clients.
     fn id(&self) -> u64;
 
@@ -108,63 +108,66 @@ pub(crate) trait ForwardedClient {
 /// Decides about the requests of one client.
 #[derive(Default)]
 pub(crate) struct RequestForwarder {
-    link: Option<Arc<MasterForwardingConnection>>,
+    master_connection: Option<Arc<MasterForwardingConnection>>,
     /// When the first and the last request of the current wait were held.
-    first_and_last_held_at: Option<(Instant, Instant)>,
+    first_and_last_request_held_at: Option<(Instant, Instant)>,
     last_forwarded_at: Option<Instant>,
     /// Responses that a former master still owed at the last decision.
-    owed_responses: usize,
+    old_master_pending_responses: usize,
 }
 
 impl RequestForwarder {
     /// Whether [`Self::decide`] is `Local` for every request. It takes no lock.
     #[inline]
     pub(crate) fn is_bypassed(&self, broker: &BrokerState) -> bool {
-        is_serving_master(broker) && self.link.is_none()
+        is_serving_master(broker) && self.master_connection.is_none()
     }
 
     /// `sender_term` is the [`MASTER_TERM`] of a request that was forwarded already.
     pub(crate) fn decide(
         &mut self,
         broker: &BrokerState,
-        client: &impl ForwardedClient,
-        policy: ForwardPolicy,
+        client: &impl ForwardedRequestOrigin,
+        policy: ForwardToMasterPolicy,
         sender_term: Option<u64>,
-    ) -> ForwardDecision {
+    ) -> ForwardToMasterDecision {
         let (role, now) = (broker.node.role.current(), Instant::now());
         let is_elected = broker.node.elects_master();
         let is_filling = role.role == ReplicaRole::Slave && broker.metadata_sync.is_initial_copy();
-        if is_elected && is_filling && policy == ForwardPolicy::IfUndecided {
+        if is_elected && is_filling && policy == ForwardToMasterPolicy::IfUndecided {
             // After a response of the master, this slave's own would seem to go back.
-            let refuse = || ForwardDecision::Refuse(unavailable("this broker is catching up"));
+            let refuse =
+                || ForwardToMasterDecision::Refuse(unavailable("this broker is catching up"));
             let delay = self.hold_within(max_hold(broker) / 4, now);
-            return delay.map_or_else(refuse, ForwardDecision::Hold);
+            return delay.map_or_else(refuse, ForwardToMasterDecision::Hold);
         }
         let applies = match policy {
-            ForwardPolicy::AlsoWithFixedRoles => is_elected || master_address(&role).is_some(),
-            ForwardPolicy::IfUndecided => is_elected && role.role == ReplicaRole::Undecided,
+            ForwardToMasterPolicy::AlsoWithFixedRoles => {
+                is_elected || master_address(&role).is_some()
+            }
+            ForwardToMasterPolicy::IfUndecided => is_elected && role.role == ReplicaRole::Undecided,
             _ => is_elected,
         };
         if !applies || !can_name_clients(broker) {
-            return ForwardDecision::Local;
+            return ForwardToMasterDecision::Local;
         }
         let master = master_address(&role)
             .filter(|_| sender_term.is_none_or(|term| term < role.term))
             .filter(|address| *address != broker.node.address_for_brokers());
         let is_outdated = |link: &Arc<MasterForwardingConnection>| {
-            (link.term, Some(&*link.address)) != (role.term, master)
+            (link.master_term, Some(&*link.address)) != (role.term, master)
         };
-        if let Some(link) = self.link.clone().filter(is_outdated) {
+        if let Some(link) = self.master_connection.clone().filter(is_outdated) {
             let unanswered = link.in_flight_requests.load(Ordering::Acquire);
-            if unanswered < std::mem::replace(&mut self.owed_responses, unanswered) {
-                self.first_and_last_held_at = None;
+            if unanswered < std::mem::replace(&mut self.old_master_pending_responses, unanswered) {
+                self.first_and_last_request_held_at = None;
             }
             if unanswered > 0
                 && let Some(delay) = self.hold_within(max_hold_for_order(broker), now)
             {
-                return ForwardDecision::Hold(delay);
+                return ForwardToMasterDecision::Hold(delay);
             }
-            link.superseded.cancel();
+            link.superseded_signal.cancel();
             self.close();
         }
         if role.role == ReplicaRole::Master {
@@ -173,22 +176,25 @@ impl RequestForwarder {
                 && !broker.clients.forwarding.is_last_master()
                 && matches!(
                     policy,
-                    ForwardPolicy::Always | ForwardPolicy::AlsoWithFixedRoles
+                    ForwardToMasterPolicy::Always | ForwardToMasterPolicy::AlsoWithFixedRoles
                 );
             let delay = waits.then(|| self.hold(broker)).flatten();
-            return delay.map_or(ForwardDecision::Local, ForwardDecision::Hold);
+            return delay.map_or(
+                ForwardToMasterDecision::Local,
+                ForwardToMasterDecision::Hold,
+            );
         }
         if let Err(refused) = check_running(broker, now) {
-            return ForwardDecision::Refuse(refused);
+            return ForwardToMasterDecision::Refuse(refused);
         }
         let mut is_connecting = false;
         if let Some(address) = master {
-            let link = self.link.get_or_insert_with(|| {
+            let link = self.master_connection.get_or_insert_with(|| {
                 MasterForwardingConnection::open(broker, client, role.term, address.to_owned())
             });
             if link.connection().is_some() {
-                (self.first_and_last_held_at, self.last_forwarded_at) = (None, Some(now));
-                return ForwardDecision::Forward(Arc::clone(link));
+                (self.first_and_last_request_held_at, self.last_forwarded_at) = (None, Some(now));
+                return ForwardToMasterDecision::Forward(Arc::clone(link));
             }
             is_connecting = link.connection.get().is_none();
             if !is_connecting {
@@ -197,22 +203,22 @@ impl RequestForwarder {
         }
         let can_serve = matches!(
             policy,
-            ForwardPolicy::IfReachable | ForwardPolicy::AfterHandover
+            ForwardToMasterPolicy::IfReachable | ForwardToMasterPolicy::AfterHandover
         ) && role.role == ReplicaRole::Slave
             && !is_filling;
-        if policy == ForwardPolicy::AfterHandover
+        if policy == ForwardToMasterPolicy::AfterHandover
             && let Some(delay) = self.hold_within(HANDOVER_TIME, now)
         {
-            return ForwardDecision::Hold(delay);
+            return ForwardToMasterDecision::Hold(delay);
         }
         let waits = is_connecting || is_elected && !can_serve;
         match waits.then(|| self.hold(broker)).flatten() {
-            Some(delay) => ForwardDecision::Hold(delay),
-            None if can_serve => ForwardDecision::Local,
-            None if is_elected => ForwardDecision::Refuse(unavailable(
+            Some(delay) => ForwardToMasterDecision::Hold(delay),
+            None if can_serve => ForwardToMasterDecision::Local,
+            None if is_elected => ForwardToMasterDecision::Refuse(unavailable(
                 "this broker does not lead its group, and cannot reach a master",
             )),
-            None => ForwardDecision::Refuse(RequestError::new(
+            None => ForwardToMasterDecision::Refuse(RequestError::new(
                 response_code::SLAVE_NOT_AVAILABLE,
                 "this broker is a slave, and cannot reach its master",
             )),
@@ -234,17 +240,17 @@ impl RequestForwarder {
 
     fn hold_within(&mut self, limit: Duration, now: Instant) -> Option<Duration> {
         let current = self
-            .first_and_last_held_at
+            .first_and_last_request_held_at
             .filter(|(_, last)| now < *last + HOLD_GAP);
         let first = current.map_or(now, |(first, _)| first);
-        self.first_and_last_held_at = Some((first, now));
+        self.first_and_last_request_held_at = Some((first, now));
         let waited = now - first;
         (waited < limit).then(|| (waited / 4).clamp(MIN_HOLD_STEP, MAX_HOLD_STEP))
     }
 
     /// After a heartbeat of the client: renews its registration at the master, or closes the link
     /// if the client does not use it any more.
-    pub(crate) fn renew(&mut self, broker: &BrokerState, client: &impl ForwardedClient) {
+    pub(crate) fn renew(&mut self, broker: &BrokerState, client: &impl ForwardedRequestOrigin) {
         if self
             .last_forwarded_at
             .take_if(|last| last.elapsed() > ROUTE_REFRESH)
@@ -252,7 +258,7 @@ impl RequestForwarder {
         {
             self.close();
         }
-        if let Some(link) = &self.link
+        if let Some(link) = &self.master_connection
             && let Some(connection) = link.connection()
             && let Some(heartbeat) = link_heartbeat(broker, client.id())
         {
@@ -267,16 +273,16 @@ impl RequestForwarder {
         principal: &Principal,
         request: &RemotingRequestView<'_>,
     ) {
-        if let Some(link) = &self.link {
+        if let Some(link) = &self.master_connection {
             runtime::task::spawn(link.send(broker, principal, request.to_command()));
         }
     }
 
     /// Gives up the link. It closes when its requests are answered; polls end at once.
     pub(crate) fn close(&mut self) {
-        if let Some(link) = self.link.take() {
-            link.retired.cancel();
-            self.owed_responses = 0;
+        if let Some(link) = self.master_connection.take() {
+            link.graceful_close_signal.cancel();
+            self.old_master_pending_responses = 0;
         }
     }
 }
@@ -339,7 +345,7 @@ pub(crate) fn check_target(
             .ext_get(field)
             .is_some_and(|named| named != own)
     };
-    let cluster = &broker.node.settings.raw.broker_cluster_name;
+    let cluster = &broker.node.settings.raw_config.broker_cluster_name;
     if differs(TARGET_GROUP, broker.node.name()) || differs(TARGET_CLUSTER, cluster) {
         return Err(unavailable(
             "another broker group has the master's address now",
@@ -369,8 +375,8 @@ fn master_address(role: &ReplicaRoleState) -> Option<&str> {
 /// With access control, a master believes only a broker that signs.
 fn can_name_clients(broker: &BrokerState) -> bool {
     let settings = &broker.node.settings;
-    settings.credentials.is_some()
-        || broker.node.acl.is_none() && !settings.raw.authentication_enabled
+    settings.inner_client_credentials.is_some()
+        || broker.node.acl.is_none() && !settings.raw_config.authentication_enabled
 }
 
 /// The refusal of a request that has changed nothing.
@@ -412,7 +418,7 @@ fn link_heartbeat(broker: &BrokerState, client: u64) -> Option<RemotingCommand> 
 
 /// The connection to the master for one client.
 pub(crate) struct MasterForwardingConnection {
-    term: u64,
+    master_term: u64,
     broker_name: String,
     cluster: Option<String>,
     address: String,
@@ -422,31 +428,31 @@ pub(crate) struct MasterForwardingConnection {
     connection: OnceLock<Option<Arc<Connection>>>,
     /// Requests without a response, other than polls.
     in_flight_requests: AtomicUsize,
-    retired: CancellationToken,
+    graceful_close_signal: CancellationToken,
     /// Newer requests take another way, so none of this link may be acknowledged any more.
-    superseded: CancellationToken,
+    superseded_signal: CancellationToken,
 }
 
 impl MasterForwardingConnection {
     fn new(broker: &BrokerState, group: &str, term: u64, address: String) -> Arc<Self> {
-        let own_cluster = || broker.node.settings.raw.broker_cluster_name.clone();
+        let own_cluster = || broker.node.settings.raw_config.broker_cluster_name.clone();
         Arc::new(Self {
             broker_name: group.to_owned(),
             cluster: (group == broker.node.name()).then(own_cluster),
-            term,
+            master_term: term,
             address,
             client: broker.node.forwarding_client(),
             connection: OnceLock::new(),
             in_flight_requests: AtomicUsize::new(0),
-            retired: CancellationToken::new(),
-            superseded: CancellationToken::new(),
+            graceful_close_signal: CancellationToken::new(),
+            superseded_signal: CancellationToken::new(),
         })
     }
 
     /// A link over which the master can reach the client, too. It connects in the background.
     fn open(
         broker: &BrokerState,
-        client: &impl ForwardedClient,
+        client: &impl ForwardedRequestOrigin,
         term: u64,
         address: String,
     ) -> Arc<Self> {
@@ -505,7 +511,7 @@ impl MasterForwardingConnection {
         let is_poll = is_poll(request.code);
         let mut request = self.addressed(principal.name_in(request));
         request.flag = FLAG_FORWARDED;
-        let request = request.with_ext(MASTER_TERM, self.term.to_string());
+        let request = request.with_ext(MASTER_TERM, self.master_term.to_string());
         let (link, broker) = (Arc::clone(self), Arc::clone(broker));
         let mut response = Box::pin(async move {
             let _counted = broker.clients.forwarding.begin(Instant::now());
@@ -522,7 +528,7 @@ impl MasterForwardingConnection {
                 let _ordered = InFlightRequestGuard::count(&link.in_flight_requests);
                 tokio::select! {
                     biased;
-                    () = link.superseded.cancelled() => return Err(outcome_unknown("it was replaced")),
+                    () = link.superseded_signal.cancelled() => return Err(outcome_unknown("it was replaced")),
                     response = connection.invoke(request, RESPONSE_TIMEOUT) => response,
                 }
             };
@@ -541,10 +547,10 @@ impl MasterForwardingConnection {
         let mut roles = broker.node.role.subscribe();
         // A link to another broker group has the term 0.
         let is_other = |role: &Arc<ReplicaRoleState>| {
-            self.term != 0 && master_address(role) != Some(&self.address)
+            self.master_term != 0 && master_address(role) != Some(&self.address)
         };
         tokio::select! {
-            () = self.retired.cancelled() => {}
+            () = self.graceful_close_signal.cancelled() => {}
             () = broker.clients.forwarding.closed() => {}
             () = roles.wait_for(is_other).map(drop) => {}
         }
@@ -644,7 +650,7 @@ pub(crate) async fn forward(
 ) -> Result<RemotingCommand, remoting::InvokeError> {
     let passed = principal.name_in(forwarded_request(request));
     broker
-        .master_client
+        .other_masters_client
         .invoke(address, passed, FORWARD_TIMEOUT)
         .await
 }

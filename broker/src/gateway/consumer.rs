@@ -23,9 +23,9 @@ use super::{GrpcCaller, GrpcGateway, filter_of, group_of};
 use crate::append::group_commit;
 use crate::authorization::Authorized;
 use crate::blocking::run_blocking;
-use crate::forward::{ForwardPolicy, MasterForwardingConnection};
-use crate::pop::consume_request::ConsumePermissionCheck;
-use crate::pop::leases::{self, AckOutcome, InvisibleTime, PoppedMessageId};
+use crate::forward::{ForwardToMasterPolicy, MasterForwardingConnection};
+use crate::pop::consume_request::ConsumeAuthorizationRequest;
+use crate::pop::leases::{self, InvisibleTimeChange, PopAckOutcome, PoppedMessageId};
 use crate::pop::pop_request::{self, PopOptions};
 use crate::pop::send_back::{SendBackRequest, send_back};
 use crate::pop::{self, EmptyPopReason, PopAttemptOutcome, PopResult, ValidatedPopRequest};
@@ -53,13 +53,13 @@ pub(super) fn poll_time(asked: Option<i64>, timeout: Option<Duration>) -> Durati
 }
 
 /// Messages that are on lease for a call. If the call ends without them, they are free soon.
-struct UndeliveredPopGuard<'a> {
+struct ReleaseUndeliveredPopOnDrop<'a> {
     broker: &'a BrokerState,
     request: &'a ValidatedPopRequest,
     popped: Option<PopResult>,
 }
 
-impl Drop for UndeliveredPopGuard<'_> {
+impl Drop for ReleaseUndeliveredPopOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(popped) = &self.popped {
             pop::release_undelivered(self.broker, self.request, popped);
@@ -128,24 +128,32 @@ impl GrpcGateway {
             },
             max_count: request.batch_size.min(MAX_BATCH as i32),
             invisible_ms,
-            filter,
-            starts_from_last: true,
+            filter_type_and_expression: filter,
+            new_group_starts_from_last: true,
             order_attempt_id: is_ordered.then(|| request.attempt_id.unwrap_or_default().into()),
             connection_id: session.id(),
             lite_client_id: is_lite.then(|| caller.call.client_id()),
-            quota_slots: &session.quota_slots,
+            quota_permits: &session.quota_permits,
         };
         let asked = request.long_polling_timeout.map(|time| time.millis());
         let poll = poll_time(asked, caller.call.timeout());
         if let Some(group) = other_group {
-            let link = Box::pin(session.links.get(broker, &subject.topic, group)).await?;
+            let link = Box::pin(session.other_master_connections.get(
+                broker,
+                &subject.topic,
+                group,
+            ))
+            .await?;
             return Box::pin(self.receive_from_master((group, &link), &subject, options, poll))
                 .await;
         }
         // Nobody would renew these leases. If one ended, the next message of its queue would be
         // handled at the same time. The consumer finds the master with its next assignment.
         let may_forward = !(is_ordered && is_push);
-        if may_forward && let Some(link) = self.master_link(&session, ForwardPolicy::Always).await?
+        if may_forward
+            && let Some(link) = self
+                .master_link(&session, ForwardToMasterPolicy::Always)
+                .await?
         {
             let poll = poll.saturating_sub(received.elapsed());
             let master = (broker.node.name(), &link);
@@ -160,7 +168,7 @@ impl GrpcGateway {
         let popped = match pop::attempt(broker, &job) {
             PopAttemptOutcome::Popped(popped) => *popped,
             PopAttemptOutcome::Refused(refused) => return Err(refused.into()),
-            PopAttemptOutcome::Nothing if poll.is_zero() && broker.leases.is_loaded() => {
+            PopAttemptOutcome::Nothing if poll.is_zero() && broker.pop_leases.is_loaded() => {
                 return Err(no_message());
             }
             _ => match Box::pin(pop::pop(broker, &job, received + poll, || {
@@ -177,8 +185,8 @@ impl GrpcGateway {
                 }
             },
         };
-        let target = popped.target;
-        let mut undelivered = UndeliveredPopGuard {
+        let target = popped.durability;
+        let mut undelivered = ReleaseUndeliveredPopOnDrop {
             broker,
             request: &job,
             popped: Some(popped),
@@ -203,7 +211,7 @@ impl GrpcGateway {
     async fn receive_from_master(
         &self,
         (group, link): (&str, &Arc<MasterForwardingConnection>),
-        subject: &Authorized<ConsumePermissionCheck<'_>>,
+        subject: &Authorized<ConsumeAuthorizationRequest<'_>>,
         options: PopOptions<'_>,
         poll: Duration,
     ) -> Result<ReceiveMessageStream, Status> {
@@ -214,9 +222,9 @@ impl GrpcGateway {
             max_msg_nums: options.max_count,
             invisible_time: options.invisible_ms,
             poll_time: i64::try_from(poll.as_millis()).unwrap_or(0),
-            init_mode: options.starts_from_last.into(),
-            exp_type: Some(options.filter.0.to_owned()),
-            exp: Some(options.filter.1.to_owned()),
+            init_mode: options.new_group_starts_from_last.into(),
+            exp_type: Some(options.filter_type_and_expression.0.to_owned()),
+            exp: Some(options.filter_type_and_expression.1.to_owned()),
             order: Some(options.order_attempt_id.is_some()),
             attempt_id: options.order_attempt_id.map(String::from),
             ..PopMessageRequestHeader::default()
@@ -294,7 +302,7 @@ impl GrpcGateway {
 
     async fn acknowledge_here(
         &self,
-        subject: &Authorized<ConsumePermissionCheck<'_>>,
+        subject: &Authorized<ConsumeAuthorizationRequest<'_>>,
         handles: &[ReceiptHandle],
     ) -> Result<Vec<Status>, Status> {
         let broker = &self.broker;
@@ -306,10 +314,10 @@ impl GrpcGateway {
             let handle = &handles[outcomes.len()];
             let ends = handle.batch.pop_time.saturating_add(handle.invisible_ms);
             outcomes.push(match outcome {
-                AckOutcome::Released => Status::ok(),
+                PopAckOutcome::Released => Status::ok(),
                 // The client repeats an acknowledgement if it got no response to the first one.
-                AckOutcome::EndedBefore if now < ends => Status::ok(),
-                AckOutcome::EndedBefore | AckOutcome::NotHeld => expired_handle(),
+                PopAckOutcome::EndedBefore if now < ends => Status::ok(),
+                PopAckOutcome::EndedBefore | PopAckOutcome::NotHeld => expired_handle(),
             });
         };
         for run in handles.chunk_by(|a, b| a.lite_topic == b.lite_topic) {
@@ -331,7 +339,7 @@ impl GrpcGateway {
     async fn acknowledge_at_master(
         &self,
         link: &Arc<MasterForwardingConnection>,
-        subject: &Authorized<ConsumePermissionCheck<'_>>,
+        subject: &Authorized<ConsumeAuthorizationRequest<'_>>,
         handles: &[ReceiptHandle],
     ) -> Vec<Status> {
         let acknowledge = async |handle: &ReceiptHandle| {
@@ -340,10 +348,10 @@ impl GrpcGateway {
                 topic: stored_topic(subject, handle),
                 queue_id: handle.queue.id,
                 extra_info: handle.to_string(),
-                offset: handle.offset,
+                offset: handle.queue_offset,
                 lite_topic: handle.lite_topic.as_deref().map(str::to_owned),
             };
-            let request = RemotingCommand::request(subject.code).with_header(&header);
+            let request = RemotingCommand::request(subject.request_code).with_header(&header);
             let response = self.ask_master(link, subject.principal(), request).await;
             response.map_or_else(Status::from, |_| Status::ok())
         };
@@ -380,7 +388,7 @@ impl GrpcGateway {
                 consumer_group: subject.group.to_string(),
                 queue_id: handle.queue.id,
                 extra_info: handle.to_string(),
-                offset: handle.offset,
+                offset: handle.queue_offset,
                 invisible_time: invisible_ms,
                 lite_topic: handle.lite_topic.as_deref().map(str::to_owned),
                 suspend: request.suspend,
@@ -390,16 +398,16 @@ impl GrpcGateway {
             let new: ChangeInvisibleTimeResponseHeader =
                 response.header().map_err(RequestError::from)?;
             PopBatchId {
-                start_offset: handle.offset,
+                start_offset: handle.queue_offset,
                 pop_time: new.pop_time,
             }
         } else {
             pop_request::on_master(broker)?;
             leases::loaded(broker).await;
             let (message, mut writer) = ((&handle).into(), PopLeaseRecordWriter::default());
-            let time = InvisibleTime {
-                ms: invisible_ms,
-                is_suspended: request.suspend.unwrap_or(false),
+            let time = InvisibleTimeChange {
+                duration_ms: invisible_ms,
+                keeps_reconsume_times: request.suspend.unwrap_or(false),
             };
             let lite_topic = handle.lite_topic.as_deref();
             let batch = leases::change_invisible_time(
@@ -484,8 +492,9 @@ impl GrpcGateway {
         code: i32,
         group: Option<Resource>,
         topic: Option<Resource>,
-    ) -> Result<Authorized<ConsumePermissionCheck<'static>>, Status> {
-        let request = ConsumePermissionCheck::new(code, group_of(group)?, self.user_topic(topic)?);
+    ) -> Result<Authorized<ConsumeAuthorizationRequest<'static>>, Status> {
+        let request =
+            ConsumeAuthorizationRequest::new(code, group_of(group)?, self.user_topic(topic)?);
         Ok(caller.principal.authorize(request)?)
     }
 
@@ -508,7 +517,7 @@ impl GrpcGateway {
 }
 
 /// The topic in which the message is stored.
-fn stored_topic(subject: &ConsumePermissionCheck<'_>, handle: &ReceiptHandle) -> String {
+fn stored_topic(subject: &ConsumeAuthorizationRequest<'_>, handle: &ReceiptHandle) -> String {
     let source = handle.queue.topic_kind;
     source.topic(&subject.group, &subject.topic).into_owned()
 }

@@ -41,17 +41,17 @@ pub(super) struct ReceiveMessageStream {
     remaining_messages: usize,
     has_sent_status: bool,
     /// The messages were popped from lite topics, so they have their offsets there.
-    is_lite: bool,
+    is_from_lite_topics: bool,
     now_ms: i64,
-    converter: GrpcMessageConverter,
+    converter: StoredToGrpcMessageConverter,
     response: ReceiveMessageResponse,
 }
 
 struct PoppedBatchToDeliver {
     /// Place of the records that are left.
-    record_range: std::ops::Range<usize>,
+    record_byte_range: std::ops::Range<usize>,
     /// Their receipt handles without the offset.
-    handle_prefix: String,
+    receipt_handle_prefix: String,
     /// In an ordered queue: how many times each was handed out before.
     reconsume_times: std::vec::IntoIter<u16>,
 }
@@ -64,14 +64,14 @@ impl ReceiveMessageStream {
             .into_iter()
             .rev()
             .map(|part| PoppedBatchToDeliver {
-                handle_prefix: pop_request::handle(broker, job, &part, 0).batch_prefix(),
-                record_range: part.record_range,
+                receipt_handle_prefix: pop_request::handle(broker, job, &part, 0).batch_prefix(),
+                record_byte_range: part.record_byte_range,
                 reconsume_times: part.reconsume_times.into_vec().into_iter(),
             });
         Self {
             batches: parts.collect(),
             _memory: popped.memory,
-            is_lite: job.lite.is_some(),
+            is_from_lite_topics: job.lite_client.is_some(),
             remaining_messages,
             ..Self::of_records(
                 broker,
@@ -93,7 +93,7 @@ impl ReceiveMessageStream {
         let header: PopMessageResponseHeader = response.header().ok()?;
         let body = response.body.clone();
         let mut stream = Self::of_records(broker, topic, header.invisible_time, body);
-        stream.is_lite = is_lite;
+        stream.is_from_lite_topics = is_lite;
         if is_lite {
             stream.add_lite_messages(broker_name, &header)?;
         } else {
@@ -127,8 +127,8 @@ impl ReceiveMessageStream {
                 header.pop_time, header.invisible_time, header.revive_qid,
             );
             self.batches.push(PoppedBatchToDeliver {
-                record_range: begin..end,
-                handle_prefix: handle,
+                record_byte_range: begin..end,
+                receipt_handle_prefix: handle,
                 reconsume_times: repeats.into_iter(),
             });
         }
@@ -155,13 +155,13 @@ impl ReceiveMessageStream {
             revive_queue_id: header.revive_qid,
             queue: PopQueueId::LITE,
             broker_name: broker_name.into(),
-            offset: 0,
+            queue_offset: 0,
             lite_topic: None,
         };
         self.remaining_messages = repeats.len();
         self.batches.push(PoppedBatchToDeliver {
-            record_range: 0..self.records.len(),
-            handle_prefix: handle.batch_prefix(),
+            record_byte_range: 0..self.records.len(),
+            receipt_handle_prefix: handle.batch_prefix(),
             reconsume_times: repeats.into_iter(),
         });
         Some(())
@@ -184,9 +184,9 @@ impl ReceiveMessageStream {
             _memory: None,
             remaining_messages: 0,
             has_sent_status: false,
-            is_lite: false,
+            is_from_lite_topics: false,
             now_ms: broker.node.clock.now_ms(),
-            converter: GrpcMessageConverter::default(),
+            converter: StoredToGrpcMessageConverter::default(),
             response: ReceiveMessageResponse {
                 message: Some(message),
                 ..ReceiveMessageResponse::default()
@@ -199,7 +199,7 @@ impl Iterator for ReceiveMessageStream {
     type Item = GrpcResponseChunk;
 
     fn next(&mut self) -> Option<GrpcResponseChunk> {
-        let left = self.records.len() - self.batches.last()?.record_range.start;
+        let left = self.records.len() - self.batches.last()?.record_byte_range.start;
         let mut chunk = GrpcResponseChunk::for_remaining(
             left + (self.remaining_messages + 1) * BYTES_ADDED_TO_RECORD,
         );
@@ -210,7 +210,8 @@ impl Iterator for ReceiveMessageStream {
             });
         }
         while let Some(part) = self.batches.last_mut() {
-            let Ok(record) = MessageRecordView::parse(&self.records[part.record_range.clone()])
+            let Ok(record) =
+                MessageRecordView::parse(&self.records[part.record_byte_range.clone()])
             else {
                 self.batches.pop();
                 continue;
@@ -218,13 +219,15 @@ impl Iterator for ReceiveMessageStream {
             if chunk.is_full() {
                 return Some(chunk);
             }
-            part.record_range.start += record.size;
+            part.record_byte_range.start += record.size;
             self.remaining_messages = self.remaining_messages.saturating_sub(1);
             let message = self.response.message.get_or_insert_default();
             let system = self.converter.fill(message, &record, &self.records);
             let handle = system.receipt_handle.get_or_insert_default();
-            handle.clone_from(&part.handle_prefix);
-            let in_lite_topic = self.is_lite.then(|| lite::position(record.properties));
+            handle.clone_from(&part.receipt_handle_prefix);
+            let in_lite_topic = self
+                .is_from_lite_topics
+                .then(|| lite::position(record.properties));
             if let Some((name, offset)) = in_lite_topic.flatten() {
                 // Writing to a String cannot fail.
                 let _ = write!(handle, "{offset} ${name}");
@@ -256,7 +259,7 @@ pub(super) fn transaction_check_command(stored: &Bytes) -> Option<TelemetryComma
         topic: Some(Resource::named(record.topic_str())),
         ..Message::default()
     };
-    let system = GrpcMessageConverter::default().fill(&mut message, &record, stored);
+    let system = StoredToGrpcMessageConverter::default().fill(&mut message, &record, stored);
     let transaction = TransactionId {
         phy_offset: record.physical_offset,
         queue_offset: record.queue_offset,
@@ -274,7 +277,7 @@ pub(super) fn transaction_check_command(stored: &Bytes) -> Option<TelemetryComma
 
 /// Remembers which addresses the message has as text, because neighbours mostly share them.
 #[derive(Default)]
-struct GrpcMessageConverter {
+struct StoredToGrpcMessageConverter {
     last_born_host: Option<IpAddr>,
     last_store_host: Option<SocketAddr>,
 }
@@ -288,16 +291,16 @@ struct StoredSystemProperties<'a> {
     message_group: Option<&'a str>,
     trace_context: Option<&'a str>,
     born_host: Option<&'a str>,
-    delivery_ms: Option<&'a str>,
+    delivery_timestamp_ms: Option<&'a str>,
     delay_seconds: Option<&'a str>,
     delay_ms: Option<&'a str>,
     delay_level: Option<&'a str>,
     priority: Option<&'a str>,
-    transaction: Option<&'a str>,
+    transaction_prepared: Option<&'a str>,
     lite_topic: Option<&'a str>,
 }
 
-impl GrpcMessageConverter {
+impl StoredToGrpcMessageConverter {
     /// Sets all fields of `message` that come from the record, except the topic. `record` lies in
     /// `stored`. `message` must be the one of the last call, if there was one.
     fn fill<'m>(
@@ -320,12 +323,12 @@ impl GrpcMessageConverter {
                 property::SHARDING_KEY => &mut own.message_group,
                 TRACE_CONTEXT => &mut own.trace_context,
                 BORN_HOST => &mut own.born_host,
-                property::TIMER_DELIVER_MS => &mut own.delivery_ms,
+                property::TIMER_DELIVER_MS => &mut own.delivery_timestamp_ms,
                 property::TIMER_DELAY_SEC => &mut own.delay_seconds,
                 property::TIMER_DELAY_MS => &mut own.delay_ms,
                 property::DELAY => &mut own.delay_level,
                 PRIORITY => &mut own.priority,
-                property::TRAN_MSG => &mut own.transaction,
+                property::TRAN_MSG => &mut own.transaction_prepared,
                 lite::LITE_TOPIC_PROPERTY => &mut own.lite_topic,
                 lite::QUEUES_PROPERTY if value.starts_with(lite::QUEUE_PREFIX) => continue,
                 _ => {
@@ -349,11 +352,11 @@ impl GrpcMessageConverter {
             .map(|seconds| seconds.saturating_mul(1_000))
             .or_else(|| number(own.delay_ms))
             .map(|delay| record.born_timestamp.saturating_add(delay))
-            .or_else(|| number(own.delivery_ms));
+            .or_else(|| number(own.delivery_timestamp_ms));
         system.delivery_timestamp = delivery_ms.map(Timestamp::of_millis);
         system.priority = own.priority.and_then(|priority| priority.parse().ok());
         let is_delayed = delivery_ms.is_some() || own.delay_level.is_some_and(|level| level != "0");
-        system.message_type = match own.transaction {
+        system.message_type = match own.transaction_prepared {
             Some("true") => message_type::TRANSACTION,
             _ if is_delayed => message_type::DELAY,
             _ if own.message_group.is_some() => message_type::FIFO,
@@ -477,7 +480,7 @@ mod tests {
         };
         let bytes = Bytes::from(bytes);
         let record = MessageRecordView::parse(&bytes).unwrap();
-        GrpcMessageConverter::default().fill(&mut got, &record, &bytes);
+        StoredToGrpcMessageConverter::default().fill(&mut got, &record, &bytes);
         assert_eq!(got.body, text);
         assert_eq!(got.user_properties.len(), 1);
         let system = got.system_properties.unwrap();

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use broker_core::client::ClientSession as _;
+use broker_core::client::GrpcClientSession as _;
 use grpc::code;
 use grpc::message::{Message, SendResultEntry, Status, message_type};
 use protocol::header::{NotifyUnsubscribeLiteRequestHeader, SendMessageRequestHeader};
@@ -18,12 +18,12 @@ use super::session::GrpcSession;
 use super::{GrpcGateway, owner, topic_of};
 use crate::authorization::Principal;
 use crate::forward::{
-    ForwardDecision, ForwardPolicy, ForwardedClient, MasterForwardingConnection,
-    MasterToClientRequestHandler, is_serving_master,
+    ForwardToMasterDecision, ForwardToMasterPolicy, ForwardedRequestOrigin,
+    MasterForwardingConnection, MasterToClientRequestHandler, is_serving_master,
 };
 use crate::request_error::RequestError;
 
-impl ForwardedClient for Arc<GrpcSession> {
+impl ForwardedRequestOrigin for Arc<GrpcSession> {
     fn id(&self) -> u64 {
         GrpcSession::id(self)
     }
@@ -52,9 +52,11 @@ impl GrpcGateway {
     pub(super) async fn master_link(
         &self,
         session: &Arc<GrpcSession>,
-        policy: ForwardPolicy,
+        policy: ForwardToMasterPolicy,
     ) -> Result<Option<Arc<MasterForwardingConnection>>, RequestError> {
-        if is_serving_master(&self.broker) && !session.has_forwarded.load(Ordering::Relaxed) {
+        if is_serving_master(&self.broker)
+            && !session.has_forwarded_to_master.load(Ordering::Relaxed)
+        {
             return Ok(None);
         }
         Box::pin(self.wait_for_master(session, policy)).await
@@ -63,21 +65,23 @@ impl GrpcGateway {
     async fn wait_for_master(
         &self,
         session: &Arc<GrpcSession>,
-        policy: ForwardPolicy,
+        policy: ForwardToMasterPolicy,
     ) -> Result<Option<Arc<MasterForwardingConnection>>, RequestError> {
         loop {
             let decision = {
                 let mut forwarder = session.forwarder.lock();
                 let decision = forwarder.decide(&self.broker, session, policy, None);
                 let has_link = !forwarder.is_bypassed(&self.broker);
-                session.has_forwarded.store(has_link, Ordering::Relaxed);
+                session
+                    .has_forwarded_to_master
+                    .store(has_link, Ordering::Relaxed);
                 decision
             };
             match decision {
-                ForwardDecision::Local => return Ok(None),
-                ForwardDecision::Hold(delay) => tokio::time::sleep(delay).await,
-                ForwardDecision::Forward(link) => return Ok(Some(link)),
-                ForwardDecision::Refuse(refused) => return Err(refused),
+                ForwardToMasterDecision::Local => return Ok(None),
+                ForwardToMasterDecision::Hold(delay) => tokio::time::sleep(delay).await,
+                ForwardToMasterDecision::Forward(link) => return Ok(Some(link)),
+                ForwardToMasterDecision::Refuse(refused) => return Err(refused),
             }
         }
     }
@@ -138,7 +142,7 @@ impl GrpcGateway {
                 return Err(Status::new(code::INTERNAL_SERVER_ERROR, text));
             };
             let transaction = is_half.then(|| TransactionId {
-                phy_offset: id.offset,
+                phy_offset: id.phy_offset,
                 queue_offset: offset,
                 message_id: message_id.as_str().into(),
             });

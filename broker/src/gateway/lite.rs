@@ -7,7 +7,7 @@ use grpc::message::{
     OffsetOption, Status, SyncLiteSubscriptionRequest, SyncLiteSubscriptionResponse, lite_action,
 };
 use protocol::lite::{
-    LiteGroupAttributes, LiteOffsetKind, LiteOffsetOption, LiteSubscriptionAction,
+    LiteConsumerGroupAttributes, LiteOffsetKind, LiteOffsetOption, LiteSubscriptionAction,
     LiteSubscriptionChange, LiteSubscriptionCtlRequestBody,
 };
 use protocol::{RemotingCommand, request_code};
@@ -15,7 +15,7 @@ use protocol::{RemotingCommand, request_code};
 use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, messages};
 use crate::blocking::run_blocking;
-use crate::forward::ForwardPolicy;
+use crate::forward::ForwardToMasterPolicy;
 use crate::pop::lite_subscription::change_subscriptions;
 
 fn action_of(action: i32) -> Result<LiteSubscriptionAction, Status> {
@@ -45,7 +45,7 @@ impl GrpcGateway {
     pub(super) fn is_bound(&self, group: &str, topic: &str) -> bool {
         let settings = self.broker.metadata.groups.find(group);
         settings.is_some_and(|settings| {
-            LiteGroupAttributes::of(&settings.attributes)
+            LiteConsumerGroupAttributes::of(&settings.attributes)
                 .is_some_and(|lite| lite.parent_topic == topic)
         })
     }
@@ -55,9 +55,9 @@ impl GrpcGateway {
         let settings = self.broker.metadata.groups.find(group);
         let attributes = settings.as_ref().map(|settings| &settings.attributes);
         let quota = attributes
-            .and_then(LiteGroupAttributes::of)
+            .and_then(LiteConsumerGroupAttributes::of)
             .map_or(protocol::lite::DEFAULT_CLIENT_QUOTA, |lite| {
-                lite.client_quota
+                lite.max_lite_topics_per_client
             });
         i32::try_from(quota).unwrap_or(i32::MAX)
     }
@@ -97,7 +97,7 @@ impl GrpcGateway {
         session: &Arc<GrpcSession>,
         change: LiteSubscriptionChange,
     ) -> Result<(), Status> {
-        let policy = ForwardPolicy::AlsoWithFixedRoles;
+        let policy = ForwardToMasterPolicy::AlsoWithFixedRoles;
         if let Some(link) = self.master_link(session, policy).await? {
             let body = LiteSubscriptionCtlRequestBody {
                 subscription_set: vec![change],

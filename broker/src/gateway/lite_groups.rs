@@ -24,7 +24,7 @@ use super::delivery::ReceiveMessageStream;
 use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, topic_not_found};
 use crate::forward::{
-    FORWARD_TIMEOUT, ForwardPolicy, MasterForwardingConnection, forwarded_request,
+    FORWARD_TIMEOUT, ForwardToMasterPolicy, MasterForwardingConnection, forwarded_request,
 };
 use crate::request_error::{RequestError, no_memory_for_poll};
 
@@ -97,7 +97,10 @@ impl GrpcGateway {
         let request = forwarded_request(&request.json_body(&body));
         let (topic, principal, request) = (&topic, &principal, &request);
         let ask = |group: String| async move {
-            let link = self.links.get(&self.broker, topic, &group).await?;
+            let link = self
+                .master_connections
+                .get(&self.broker, topic, &group)
+                .await?;
             let asking = self.ask_master(&link, principal, request.clone());
             asking.await.map(drop)
         };
@@ -154,7 +157,10 @@ impl GrpcGateway {
         }
         let mut groups: Vec<Option<&str>> = vec![None];
         groups.extend(others.iter().map(|name| Some(name.as_str())));
-        let first = session.receive_count.fetch_add(1, Ordering::Relaxed) % groups.len();
+        let first = session
+            .receive_round_robin_counter
+            .fetch_add(1, Ordering::Relaxed)
+            % groups.len();
         groups.rotate_left(first);
         request.long_polling_timeout = Some(Duration::ZERO.into());
         loop {
@@ -187,9 +193,13 @@ impl GrpcGateway {
     ) -> Result<Option<Arc<MasterForwardingConnection>>, RequestError> {
         let group = &*handle.broker_name;
         if group == self.broker.node.name() {
-            (self.master_link(session, ForwardPolicy::AlsoWithFixedRoles)).await
+            (self.master_link(session, ForwardToMasterPolicy::AlsoWithFixedRoles)).await
         } else {
-            let link = Box::pin(session.links.get(&self.broker, topic, group));
+            let link = Box::pin(
+                session
+                    .other_master_connections
+                    .get(&self.broker, topic, group),
+            );
             link.await.map(Some)
         }
     }

@@ -22,13 +22,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::client::ClientSession as _;
+use broker_core::client::GrpcClientSession as _;
 use broker_core::pop::queue::MAX_BATCH;
 use futures::channel::mpsc;
 use futures::{SinkExt, StreamExt};
 use grpc::message::*;
 use grpc::{
-    GrpcCallContext, GrpcError, GrpcRequestStream, GrpcResponseChunks, GrpcServerLimits, code,
+    GrpcCallContext, GrpcError, GrpcRequestStream, GrpcResponseChunkStream, GrpcServerLimits, code,
 };
 use protocol::request_code;
 use remoting::signature::SigningKey;
@@ -37,9 +37,9 @@ use runtime::sync::RwLock;
 use tokio_util::sync::CancellationToken;
 
 use self::consumer::MAX_POLL;
-use self::route::GrpcEndpointMapping;
+use self::route::BrokerGrpcEndpointResolver;
 use self::session::{GrpcSession, JoinConsumerGroupRequest, TICK};
-use crate::authorization::{Authorizer, ClientProtocol, Principal, UnverifiedCaller};
+use crate::authorization::{Authorizer, ClientProtocol, Principal, UnauthenticatedCaller};
 use crate::forward::MasterConnectionsByBrokerName;
 
 /// Longest request: 32 messages of 4 MiB, as in upstream.
@@ -57,11 +57,11 @@ const MAX_NAME_BYTES: usize = 1_024;
 struct GrpcGateway {
     broker: Arc<BrokerState>,
     authorizer: Option<Authorizer>,
-    endpoint_mapping: GrpcEndpointMapping,
+    endpoint_resolver: BrokerGrpcEndpointResolver,
     max_sessions: usize,
     sessions: RwLock<GrpcSessionTable>,
     /// For changes of subscriptions, which no quota slows down.
-    links: MasterConnectionsByBrokerName,
+    master_connections: MasterConnectionsByBrokerName,
 }
 
 /// Sessions by user and client id. A user cannot reach the session of another with the same id.
@@ -127,24 +127,24 @@ pub(crate) async fn serve(
     stop: CancellationToken,
 ) {
     let remoting = broker.node.listen_address();
-    let raw = &broker.node.settings.raw;
+    let raw = &broker.node.settings.raw_config;
     let connections = usize::try_from(raw.max_connections).unwrap_or(1);
     let gateway = Arc::new(GrpcGateway {
-        endpoint_mapping: GrpcEndpointMapping {
+        endpoint_resolver: BrokerGrpcEndpointResolver {
             grpc_port_offset: i32::from(raw.grpc_server_port) - i32::from(remoting.port()),
-            is_external: is_outside,
+            is_for_external_clients: is_outside,
         },
         authorizer: Authorizer::of(&broker),
         max_sessions: connections,
         sessions: RwLock::default(),
-        links: MasterConnectionsByBrokerName::default(),
+        master_connections: MasterConnectionsByBrokerName::default(),
         broker,
     });
     let limits = GrpcServerLimits {
-        connections,
-        concurrent_requests: MAX_CONCURRENT_CALLS,
-        request_bytes: REQUEST_BYTES,
-        shutdown_linger: LINGER,
+        max_connections: connections,
+        max_requests_per_connection: MAX_CONCURRENT_CALLS,
+        max_request_bytes: REQUEST_BYTES,
+        shutdown_grace_period: LINGER,
         memory: gateway.broker.node.memory.clone(),
     };
     let tls = Arc::clone(&gateway.broker.node.tls);
@@ -410,7 +410,7 @@ fn verify(
     call: &GrpcCallContext,
     previous: Option<&Principal>,
 ) -> Result<Principal, Status> {
-    let caller = UnverifiedCaller {
+    let caller = UnauthenticatedCaller {
         protocol: ClientProtocol::Grpc,
         address: call.peer(),
         user: Some(call.access_key()),
@@ -471,7 +471,7 @@ impl grpc::MessagingService for GrpcGateway {
             let topic = self.user_topic(request.topic)?;
             let mut message_queues = route::queues(
                 &self.broker,
-                self.endpoint_mapping,
+                self.endpoint_resolver,
                 &topic,
                 lists_members,
                 request.endpoints,
@@ -504,7 +504,7 @@ impl grpc::MessagingService for GrpcGateway {
             let topic = self.user_topic(request.topic)?;
             let queues = route::queues(
                 &self.broker,
-                self.endpoint_mapping,
+                self.endpoint_resolver,
                 &topic,
                 false,
                 request.endpoints,
@@ -577,7 +577,7 @@ impl grpc::MessagingService for GrpcGateway {
         &self,
         from: GrpcCaller,
         request: ReceiveMessageRequest,
-    ) -> Result<GrpcResponseChunks, Status> {
+    ) -> Result<GrpcResponseChunkStream, Status> {
         Ok(Box::new(self.receive(&from, request).await?))
     }
 

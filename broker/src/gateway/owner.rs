@@ -18,9 +18,9 @@ use super::{GrpcCaller, GrpcGateway, topic_not_found};
 use crate::authorization::{AccessControlledRequest, AclResources, published};
 
 /// A client sends to this topic.
-struct PublishPermissionCheck<'a>(&'a str);
+struct PublishAuthorizationRequest<'a>(&'a str);
 
-impl AccessControlledRequest for PublishPermissionCheck<'_> {
+impl AccessControlledRequest for PublishAuthorizationRequest<'_> {
     fn code(&self) -> i32 {
         request_code::SEND_MESSAGE_V2
     }
@@ -52,7 +52,10 @@ impl GrpcGateway {
         let keyed = messages.iter().find(|one| order_key(one).is_some())?;
         let table = self.broker.metadata.topics.table();
         let topic = table.get(&keyed.topic.as_ref()?.name)?;
-        topic.placement.is_some().then(|| Arc::clone(topic))
+        topic
+            .order_queue_layout
+            .is_some()
+            .then(|| Arc::clone(topic))
     }
 
     /// Returns an entry for each message.
@@ -67,7 +70,7 @@ impl GrpcGateway {
         let prepared = async {
             caller
                 .principal
-                .authorize(PublishPermissionCheck(topic.name()))?;
+                .authorize(PublishAuthorizationRequest(topic.name()))?;
             self.after_first_round(topic).await
         };
         let topic = match prepared.await {
@@ -99,7 +102,10 @@ impl GrpcGateway {
                 Some(owner) => {
                     let sending = async {
                         let _memory = self.reserve_for_wait(&part)?;
-                        let link = session.links.get(&self.broker, topic.name(), owner).await?;
+                        let link = session
+                            .other_master_connections
+                            .get(&self.broker, topic.name(), owner)
+                            .await?;
                         let all =
                             self.send_all_to_master(&link, session, caller, Some(queues), part);
                         Ok(all.await)
@@ -118,10 +124,10 @@ impl GrpcGateway {
     /// The topic as it is after the round for its first use.
     pub(super) async fn after_first_round(&self, topic: Arc<Topic>) -> Result<Arc<Topic>, Status> {
         let topics = &self.broker.metadata.topics;
-        let rounds = &topics.placement_rounds;
-        if let Some(placement) = &topic.placement {
+        let rounds = &topics.order_layout_sync_tracker;
+        if let Some(placement) = &topic.order_queue_layout {
             let first = *placement.first_sync_round.get_or_init(|| rounds.request());
-            let round = match placement.queues {
+            let round = match placement.queue_counts {
                 Some(_) => first,
                 None => rounds.request(),
             };

@@ -27,17 +27,17 @@ use tokio::time::Instant;
 use super::messages::{self, TransactionId, ValidatedGrpcMessage, failed};
 use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, owner, system_topic, topic_not_found, topic_of};
-use crate::append::group_commit::{self, DurabilityTarget};
+use crate::append::group_commit::{self, ResponseDurabilityRequirement};
 use crate::append::half_message::TransactionDecision;
 use crate::authorization::Principal;
 use crate::blocking::run_blocking;
-use crate::forward::{ForwardPolicy, MasterForwardingConnection, is_serving_master};
+use crate::forward::{ForwardToMasterPolicy, MasterForwardingConnection, is_serving_master};
 use crate::request_error::{RequestError, busy};
 use crate::send::put::{
     MessageAppender, ProducerSendRequest, PutMessageBuffers, TransactionOrRecallHandle,
     wait_for_new_topic,
 };
-use crate::send::quotas::{SendRefusedOrThrottled, SendThrottleMode};
+use crate::send::quotas::{SendNotAppendedReason, SendThrottleMode};
 use crate::send::recall::{RecallRequest, recall};
 use crate::transaction::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
 
@@ -51,11 +51,11 @@ thread_local! {
 }
 
 /// A message that is appended, and what its entry in the response waits for.
-struct PendingSend {
-    entry_index: usize,
-    target: DurabilityTarget,
+struct GrpcSendAwaitingDurability {
+    response_entry_index: usize,
+    durability: ResponseDurabilityRequirement,
     /// Success, or that no slave has the message.
-    code: i32,
+    response_code: i32,
     bytes: usize,
     /// How long a quota delays the response.
     quota_delay: Duration,
@@ -110,7 +110,9 @@ impl GrpcGateway {
         let _memory = may_wait
             .then(|| self.reserve_for_wait(&messages))
             .transpose()?;
-        let link = self.master_link(session, ForwardPolicy::Always).await?;
+        let link = self
+            .master_link(session, ForwardToMasterPolicy::Always)
+            .await?;
         if may_wait && queues.is_none() && self.placed_topic(&messages).is_some() {
             let text = "this broker has only just learned which groups have this topic";
             return Err(Status::new(code::HA_NOT_AVAILABLE, text));
@@ -121,12 +123,12 @@ impl GrpcGateway {
         }
         let mut entries = Vec::with_capacity(messages.len());
         let mut is_handing_over = false;
-        let mut pending = SmallVec::<[PendingSend; 1]>::new();
+        let mut pending = SmallVec::<[GrpcSendAwaitingDurability; 1]>::new();
         {
             let appender = MessageAppender {
                 broker,
                 config: &broker.node.config(),
-                table: &broker.metadata.topics.table(),
+                topics: &broker.metadata.topics.table(),
             };
             for message in messages {
                 match append(
@@ -160,16 +162,19 @@ impl GrpcGateway {
             delay = delay.max(send.quota_delay);
             if let Some(topic) = &send.unregistered_topic {
                 match Box::pin(wait_for_new_topic(broker, topic)).await {
-                    Some(end) => send.target.end_phy_offset = send.target.end_phy_offset.max(end),
-                    None => send.code = response_code::FLUSH_DISK_TIMEOUT,
+                    Some(end) => {
+                        send.durability.end_phy_offset = send.durability.end_phy_offset.max(end)
+                    }
+                    None => send.response_code = response_code::FLUSH_DISK_TIMEOUT,
                 }
             }
-            match send.target.wait(broker, send.bytes, received).await {
-                Ok(()) if send.code == response_code::SUCCESS => {}
+            match send.durability.wait(broker, send.bytes, received).await {
+                Ok(()) if send.response_code == response_code::SUCCESS => {}
                 Ok(()) => {
-                    entries[send.entry_index] = failed(RequestError::new(send.code, "").into())
+                    entries[send.response_entry_index] =
+                        failed(RequestError::new(send.response_code, "").into())
                 }
-                Err(refused) => entries[send.entry_index] = failed(refused.into()),
+                Err(refused) => entries[send.response_entry_index] = failed(refused.into()),
             }
         }
         if !delay.is_zero() {
@@ -248,7 +253,10 @@ impl GrpcGateway {
                 _ => TransactionDecision::Unknown,
             },
         })?;
-        if let Some(link) = self.master_link(&session, ForwardPolicy::Always).await? {
+        if let Some(link) = self
+            .master_link(&session, ForwardToMasterPolicy::Always)
+            .await?
+        {
             let header = EndTransactionRequestHeader {
                 topic: ending.topic.clone(),
                 producer_group: ending.producer_group.clone(),
@@ -270,7 +278,7 @@ impl GrpcGateway {
             let appender = MessageAppender {
                 broker,
                 config: &broker.node.config(),
-                table: &broker.metadata.topics.table(),
+                topics: &broker.metadata.topics.table(),
             };
             end_in_memory(&appender, &ending)?
         };
@@ -299,7 +307,10 @@ impl GrpcGateway {
         if let Some(topic) = self.broker.metadata.topics.get(&request.topic) {
             check_type(&self.broker.node.config(), &topic, message_type::DELAY)?;
         }
-        let message_id = match self.master_link(&session, ForwardPolicy::Always).await? {
+        let message_id = match self
+            .master_link(&session, ForwardToMasterPolicy::Always)
+            .await?
+        {
             None => recall(&self.broker, request).await?,
             Some(link) => {
                 let header = RecallMessageRequestHeader::from(&*request);
@@ -383,12 +394,12 @@ fn append(
     mut message: Message,
     entry: usize,
     is_rest_of_batch: bool,
-) -> Result<(SendResultEntry, PendingSend), Status> {
+) -> Result<(SendResultEntry, GrpcSendAwaitingDurability), Status> {
     let broker = appender.broker;
     let name = topic_of(message.topic.take())?;
     let queue_id = owner::queue_id(queues, &message);
     let light_queue;
-    let topic = match appender.table.get(&name) {
+    let topic = match appender.topics.get(&name) {
         Some(topic) => topic,
         None => {
             light_queue = broker.metadata.topics.get(&name);
@@ -405,14 +416,14 @@ fn append(
         header.born_timestamp = sent.born_timestamp;
         header.sys_flag = sent.sys_flag();
         let request = principal.authorize(ProducerSendRequest {
-            code: request_code::SEND_MESSAGE_V2,
+            request_code: request_code::SEND_MESSAGE_V2,
             header: &header,
             body: &sent.body,
-            batch: false,
+            is_batch: false,
             uses_max_reconsume_times: false,
-            in_flight_bytes: session.in_flight_bytes.load(Ordering::Relaxed),
-            quota_slots: &session.quota_slots,
-            pacing: if is_rest_of_batch {
+            connection_in_flight_bytes: session.in_flight_bytes.load(Ordering::Relaxed),
+            quota_permits: &session.quota_permits,
+            throttle_mode: if is_rest_of_batch {
                 SendThrottleMode::RestOfBatch
             } else {
                 SendThrottleMode::DelayedResponse
@@ -422,13 +433,13 @@ fn append(
             // Otherwise nobody could be asked for a transaction until the next heartbeat.
             session.register(principal)?;
         }
-        let ack_epoch = broker.acks.epoch();
+        let ack_epoch = broker.pending_send_acks.epoch();
         let stored = appender.put(buffers, &request).map_err(|rejection| {
             broker.node.stats.put_failed();
             match rejection {
                 _ if broker.metadata.topics.is_system_topic(&name) => system_topic(),
-                SendRefusedOrThrottled::Refused(refused) => refused.into(),
-                SendRefusedOrThrottled::Deferred(_) => busy().into(),
+                SendNotAppendedReason::Refused(refused) => refused.into(),
+                SendNotAppendedReason::Deferred(_) => busy().into(),
             }
         })?;
         drop(request);
@@ -447,17 +458,18 @@ fn append(
                 _ => String::new(),
             },
         };
-        let pending = PendingSend {
-            entry_index: entry,
-            target: DurabilityTarget {
-                level: stored.level,
+        let pending = GrpcSendAwaitingDurability {
+            response_entry_index: entry,
+            durability: ResponseDurabilityRequirement {
+                ack_level: stored.ack_level,
                 end_phy_offset: stored.appended.end_phy_offset,
-                ack_epoch,
+                pending_ack_table_epoch: ack_epoch,
             },
-            code: stored.code,
+            response_code: stored.response_code,
             quota_delay: stored.quota_delay,
             bytes: sent.body.len() + properties.len(),
-            unregistered_topic: (!stored.was_topic_registered).then(|| Arc::clone(&stored.topic)),
+            unregistered_topic: (!stored.was_topic_known_to_namesrv)
+                .then(|| Arc::clone(&stored.topic)),
         };
         Ok((result, pending))
     })

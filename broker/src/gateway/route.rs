@@ -16,12 +16,12 @@ use super::messages;
 
 /// How clients reach the brokers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct GrpcEndpointMapping {
+pub(super) struct BrokerGrpcEndpointResolver {
     /// If the name servers do not know the gRPC port of a broker, it is taken to be so far above
     /// its main port.
     pub(super) grpc_port_offset: i32,
     /// Clients cannot reach these addresses. The name servers know others.
-    pub(super) is_external: bool,
+    pub(super) is_for_external_clients: bool,
 }
 
 /// The queues of a topic on all masters, in an order that does not change. With `lists_members`,
@@ -29,7 +29,7 @@ pub(super) struct GrpcEndpointMapping {
 /// `asked` is where the client says that it connects to.
 pub(super) async fn queues(
     broker: &BrokerState,
-    endpoint_mapping: GrpcEndpointMapping,
+    endpoint_mapping: BrokerGrpcEndpointResolver,
     topic: &str,
     lists_members: bool,
     asked: Option<Endpoints>,
@@ -49,7 +49,7 @@ pub(super) async fn queues(
         }
         _ => Some("MIXED"),
     };
-    let outside = if endpoint_mapping.is_external {
+    let outside = if endpoint_mapping.is_for_external_clients {
         Some(broker.routes.external_addresses().await)
     } else {
         None
@@ -83,7 +83,7 @@ pub(super) async fn queues(
         reached,
         messages::accepted_message_types(attribute),
     );
-    if queues.is_empty() && endpoint_mapping.is_external {
+    if queues.is_empty() && endpoint_mapping.is_for_external_clients {
         Err(Status::new(
             code::INTERNAL_SERVER_ERROR,
             format!("no broker of the topic {topic} has an address for external clients yet"),

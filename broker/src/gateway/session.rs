@@ -9,8 +9,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::client::{ClientChannelInfo, ClientRegistrationKey, ClientSession};
-use broker_core::pop::queue::{AutoRenewConsumerId, PopBatchId};
+use broker_core::client::{ClientChannelInfo, ClientRegistrationKey, GrpcClientSession};
+use broker_core::pop::queue::{PopAutoRenewConsumerId, PopBatchId};
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{AutoRenewedPopBatch, PopQueueId};
 use broker_core::quota::ConnectionQuotaPermits;
@@ -34,7 +34,7 @@ use crate::authorization::{
     AccessControlledRequest, AclResources, Authorized, Principal, joined, published,
 };
 use crate::forward::{MasterConnectionsByBrokerName, RequestForwarder};
-use crate::pop::consume_request::ConsumePermissionCheck;
+use crate::pop::consume_request::ConsumeAuthorizationRequest;
 use crate::pop::leases;
 use crate::processor::client_manage;
 use crate::request_error::RequestError;
@@ -64,7 +64,7 @@ pub(super) type TelemetrySender = Sender<Result<TelemetryCommand, GrpcError>>;
 
 /// A topic that a client may consume, with the type and the text of its filter.
 pub(super) type AuthorizedSubscription<'a> = (
-    &'a Authorized<ConsumePermissionCheck<'a>>,
+    &'a Authorized<ConsumeAuthorizationRequest<'a>>,
     (&'a str, &'a str),
 );
 
@@ -72,24 +72,24 @@ pub(super) type AuthorizedSubscription<'a> = (
 #[derive(Default)]
 struct GrpcClientPubSubSettings {
     consumer_group: String,
-    is_push: bool,
+    is_push_consumer: bool,
     /// It has said that it consumes lite topics.
-    is_lite: bool,
+    is_lite_consumer: bool,
     /// Type and text of the filter for each topic.
-    subscriptions: BTreeMap<String, (String, String)>,
+    filters_by_topic: BTreeMap<String, (String, String)>,
     publishing_topics: BTreeSet<String>,
 }
 
 impl GrpcClientPubSubSettings {
     fn filters(&self) -> impl Iterator<Item = (&str, (&str, &str))> {
-        let all = self.subscriptions.iter();
+        let all = self.filters_by_topic.iter();
         all.map(|(topic, (kind, text))| (topic.as_str(), (kind.as_str(), text.as_str())))
     }
 
     fn heartbeat(&self, client_id: &str) -> HeartbeatData {
         let consumer = || ConsumerData {
             consume_from_where: ConsumeFromWhere::ConsumeFromLastOffset,
-            consume_type: if self.is_push {
+            consume_type: if self.is_push_consumer {
                 ConsumeType::ConsumePassively
             } else {
                 ConsumeType::ConsumeActively
@@ -139,13 +139,13 @@ impl AccessControlledRequest for JoinConsumerGroupRequest {
 
 /// The holder of a client's leases. The user is part of it, so that no other user can claim them
 /// with the same client id. It is stored in the log, so this function must not change.
-fn holder_of(user: &str, client_id: &str) -> AutoRenewConsumerId {
+fn holder_of(user: &str, client_id: &str) -> PopAutoRenewConsumerId {
     let digest = Md5::new()
         .chain_update(user)
         .chain_update([0])
         .chain_update(client_id);
     let number = u128::from_be_bytes(digest.finalize().into()) as u64;
-    AutoRenewConsumerId(NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN))
+    PopAutoRenewConsumerId(NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN))
 }
 
 /// Whether a client is still there.
@@ -157,14 +157,14 @@ struct GrpcClientLiveness {
     idle_ticks: u32,
     /// Ticks in a row at which it had neither that connection nor a stream.
     disconnected_ticks: u32,
-    commands: Option<TelemetrySender>,
+    telemetry_sender: Option<TelemetrySender>,
 }
 
 impl GrpcClientLiveness {
     /// Returns whether the client has gone.
     fn tick(&mut self) -> bool {
         let has_stream = self
-            .commands
+            .telemetry_sender
             .as_ref()
             .is_some_and(|commands| !commands.is_closed());
         self.idle_ticks += 1;
@@ -181,36 +181,36 @@ pub(super) struct GrpcSession {
     /// Stands for a connection in the tables of clients and waiting pops.
     id: u64,
     /// In quotas, a client counts as one connection.
-    pub(super) quota_slots: ConnectionQuotaPermits,
+    pub(super) quota_permits: ConnectionQuotaPermits,
     client_id: Arc<str>,
     /// Of the call that has opened the session.
     principal: Principal,
     language: LanguageCode,
-    version: i32,
+    client_version: i32,
     /// Cleared while `profile` is locked, so that nothing is registered afterwards.
     is_open: AtomicBool,
     /// Bytes of its sends that are not answered yet.
     pub(super) in_flight_bytes: AtomicUsize,
     pub(super) forwarder: Mutex<RequestForwarder>,
     /// `forwarder` may have a link. Otherwise a master need not lock it.
-    pub(super) has_forwarded: AtomicBool,
+    pub(super) has_forwarded_to_master: AtomicBool,
     /// Keeps its changes of subscriptions in their order. Node's client does not wait for the
     /// first.
     pub(super) lite_subscription_lock: tokio::sync::Mutex<()>,
     /// For messages that belong to other broker groups.
-    pub(super) links: MasterConnectionsByBrokerName,
+    pub(super) other_master_connections: MasterConnectionsByBrokerName,
     /// Counts the receives that ask all groups, so that each is the first in turn.
-    pub(super) receive_count: AtomicUsize,
-    presence: Mutex<GrpcClientLiveness>,
-    profile: Mutex<GrpcClientPubSubSettings>,
-    holder: AutoRenewConsumerId,
+    pub(super) receive_round_robin_counter: AtomicUsize,
+    liveness: Mutex<GrpcClientLiveness>,
+    pub_sub_settings: Mutex<GrpcClientPubSubSettings>,
+    auto_renew_consumer_id: PopAutoRenewConsumerId,
     /// Batches that a push consumer has just got, oldest first. The log does not name their holder.
-    unlogged_batches: Mutex<VecDeque<AutoRenewedPopBatch>>,
+    batches_awaiting_first_renewal: Mutex<VecDeque<AutoRenewedPopBatch>>,
     /// The other batches that it handles.
-    renewed_batches: Mutex<Vec<AutoRenewedPopBatch>>,
+    auto_renewed_batches: Mutex<Vec<AutoRenewedPopBatch>>,
 }
 
-impl ClientSession for GrpcSession {
+impl GrpcClientSession for GrpcSession {
     fn check_transaction(&self, record: &[u8]) -> bool {
         let may_see = |half: MessageRecordView<'_>| {
             let code = request_code::END_TRANSACTION;
@@ -221,7 +221,7 @@ impl ClientSession for GrpcSession {
         }
         let command = delivery::transaction_check_command(&Bytes::copy_from_slice(record));
         let command = command.and_then(|command| self.count_check(command, record.len()));
-        match (command, &mut self.presence.lock().commands) {
+        match (command, &mut self.liveness.lock().telemetry_sender) {
             // If the client has gone or is busy, the broker asks again in the next round.
             (Some(command), Some(commands)) => commands.try_send(Ok(command)).is_ok(),
             _ => false,
@@ -234,21 +234,21 @@ impl ClientSession for GrpcSession {
             notify_unsubscribe_lite_command: Some(NotifyUnsubscribeLiteCommand { lite_topic }),
             ..TelemetryCommand::default()
         };
-        if let Some(commands) = &mut self.presence.lock().commands {
+        if let Some(commands) = &mut self.liveness.lock().telemetry_sender {
             // If the client has gone or is busy, it is told after its next complete set.
             let _ = commands.try_send(Ok(command));
         }
     }
 
     fn close(&self) {
-        let profile = self.profile.lock();
+        let profile = self.pub_sub_settings.lock();
         let was_open = self.is_open.swap(false, Ordering::AcqRel);
         drop(profile);
         if was_open {
             client_manage::connection_closed(&self.broker, self.id);
-            self.quota_slots.release();
+            self.quota_permits.release();
             self.forwarder.lock().close();
-            self.presence.lock().commands = None;
+            self.liveness.lock().telemetry_sender = None;
         }
     }
 }
@@ -263,23 +263,23 @@ impl GrpcSession {
         Self {
             broker: Arc::clone(broker),
             id: Connection::next_id(),
-            quota_slots: ConnectionQuotaPermits::default(),
+            quota_permits: ConnectionQuotaPermits::default(),
             client_id: call.client_id().into(),
             principal: principal.clone(),
             language: LanguageCode::from_name(call.language()),
-            version: version_number(call.version()).unwrap_or(VERSION),
+            client_version: version_number(call.version()).unwrap_or(VERSION),
             is_open: AtomicBool::new(true),
             in_flight_bytes: AtomicUsize::new(0),
             forwarder: Mutex::default(),
-            has_forwarded: AtomicBool::new(false),
+            has_forwarded_to_master: AtomicBool::new(false),
             lite_subscription_lock: tokio::sync::Mutex::default(),
-            links: MasterConnectionsByBrokerName::default(),
-            receive_count: AtomicUsize::new(0),
-            presence: Mutex::default(),
-            profile: Mutex::default(),
-            holder: holder_of(call.access_key(), call.client_id()),
-            unlogged_batches: Mutex::default(),
-            renewed_batches: Mutex::default(),
+            other_master_connections: MasterConnectionsByBrokerName::default(),
+            receive_round_robin_counter: AtomicUsize::new(0),
+            liveness: Mutex::default(),
+            pub_sub_settings: Mutex::default(),
+            auto_renew_consumer_id: holder_of(call.access_key(), call.client_id()),
+            batches_awaiting_first_renewal: Mutex::default(),
+            auto_renewed_batches: Mutex::default(),
         }
     }
 
@@ -297,14 +297,14 @@ impl GrpcSession {
 
     /// Notes that the client has made this call.
     pub(super) fn touch(&self, call: &GrpcCallContext) {
-        let mut presence = self.presence.lock();
+        let mut presence = self.liveness.lock();
         (presence.idle_ticks, presence.disconnected_ticks) = (0, 0);
         call.note_connection(&mut presence.connection);
     }
 
     /// Closes the session if the client has gone, and renews or ends its leases.
     pub(super) fn tick(&self) {
-        let has_gone = self.presence.lock().tick();
+        let has_gone = self.liveness.lock().tick();
         if has_gone {
             self.close();
         }
@@ -313,12 +313,12 @@ impl GrpcSession {
 
     /// From now on, commands go to this stream.
     pub(super) fn attach(&self, commands: TelemetrySender) {
-        self.presence.lock().commands = Some(commands);
+        self.liveness.lock().telemetry_sender = Some(commands);
     }
 
     /// The stream has ended.
     pub(super) fn detach(&self, commands: &TelemetrySender) {
-        let current = &mut self.presence.lock().commands;
+        let current = &mut self.liveness.lock().telemetry_sender;
         current.take_if(|current| current.same_receiver(commands));
     }
 
@@ -344,12 +344,12 @@ impl GrpcSession {
     /// Notes that the client sends to a topic, if it may and there is room. Returns whether that is
     /// new.
     pub(super) fn add_publication(&self, principal: &Principal, topic: &str) -> bool {
-        let publishes = &mut self.profile.lock().publishing_topics;
+        let publishes = &mut self.pub_sub_settings.lock().publishing_topics;
         !publishes.contains(topic)
             && publishes.len() < MAX_TOPICS
             && principal.may(request_code::SEND_MESSAGE_V2, published(topic))
             && self.is_open()
-            && (self.broker.clients.registrations)
+            && (self.broker.clients.registration_memory)
                 .admit(self.id, ClientRegistrationKey::Producer(topic.to_owned()))
             && publishes.insert(topic.to_owned())
     }
@@ -361,10 +361,10 @@ impl GrpcSession {
         is_push: bool,
     ) -> Result<bool, RequestError> {
         let (subject, (kind, expression)) = subscription;
-        let mut profile = self.profile.lock();
-        let known = profile.subscriptions.get(&*subject.topic);
+        let mut profile = self.pub_sub_settings.lock();
+        let known = profile.filters_by_topic.get(&*subject.topic);
         let is_known = known.is_some_and(|(k, e)| k == kind && e == expression);
-        let is_full = known.is_none() && profile.subscriptions.len() >= MAX_TOPICS;
+        let is_full = known.is_none() && profile.filters_by_topic.len() >= MAX_TOPICS;
         if is_full || is_known && profile.consumer_group == *subject.group {
             return Ok(false);
         }
@@ -379,14 +379,14 @@ impl GrpcSession {
         kind: i32,
         subscriptions: &[AuthorizedSubscription<'_>],
     ) -> Result<(), RequestError> {
-        let mut profile = self.profile.lock();
+        let mut profile = self.pub_sub_settings.lock();
         self.admit(
             &mut profile,
             &group.0,
             is_push_consumer(kind),
             subscriptions,
         )?;
-        profile.is_lite |= matches!(
+        profile.is_lite_consumer |= matches!(
             kind,
             client_type::LITE_PUSH_CONSUMER | client_type::LITE_SIMPLE_CONSUMER
         );
@@ -413,36 +413,36 @@ impl GrpcSession {
                 changed.push((topic, *filter));
             }
         }
-        let ledger = &self.broker.clients.registrations;
+        let ledger = &self.broker.clients.registration_memory;
         if !ledger.admit_session(self.id, group, all.into_iter().map(subscription)) {
             return Err(client_manage::no_room());
         }
         for (topic, (kind, expression)) in changed {
             let filter = (kind.to_owned(), expression.to_owned());
-            profile.subscriptions.insert(topic.to_owned(), filter);
+            profile.filters_by_topic.insert(topic.to_owned(), filter);
         }
-        (profile.consumer_group, profile.is_push) = (group.to_owned(), is_push);
+        (profile.consumer_group, profile.is_push_consumer) = (group.to_owned(), is_push);
         Ok(())
     }
 
     pub(super) fn is_lite_consumer(&self) -> bool {
-        self.profile.lock().is_lite
+        self.pub_sub_settings.lock().is_lite_consumer
     }
 
     /// The client has said that it stops. Elsewhere than on a master, its subscriptions expire.
     pub(super) fn end_lite_subscriptions(&self) {
-        let profile = self.profile.lock();
-        if profile.is_lite && self.broker.node.is_master() {
+        let profile = self.pub_sub_settings.lock();
+        if profile.is_lite_consumer && self.broker.node.is_master() {
             let own = (&*profile.consumer_group, &*self.client_id);
             self.broker
-                .lite
+                .lite_subscriptions
                 .remove_clients(|key, _| (key.group, key.client_id) == own);
         }
     }
 
     pub(super) fn is_simple_consumer(&self) -> bool {
-        let profile = self.profile.lock();
-        !profile.is_push && !profile.consumer_group.is_empty()
+        let profile = self.pub_sub_settings.lock();
+        !profile.is_push_consumer && !profile.consumer_group.is_empty()
     }
 
     /// Registers the client, and waits until the name servers know the retry topic of its group.
@@ -463,7 +463,7 @@ impl GrpcSession {
 
     /// Registers the client, as remoting clients do every 30 s.
     pub(super) fn register(self: &Arc<Self>, principal: &Principal) -> Result<(), RequestError> {
-        let profile = self.profile.lock();
+        let profile = self.pub_sub_settings.lock();
         let heartbeat = principal.authorize(profile.heartbeat(&self.client_id))?;
         if self.is_open() {
             let info = ClientChannelInfo {
@@ -472,7 +472,7 @@ impl GrpcSession {
                 peer: principal.address(),
                 client_id: Arc::clone(&self.client_id),
                 language: self.language,
-                version: self.version,
+                version: self.client_version,
                 last_heartbeat_at: self.broker.node.clock.monotonic(),
             };
             let session: Weak<Self> = Arc::downgrade(self);
@@ -494,13 +494,15 @@ impl GrpcSession {
         queue: PopQueueId,
         batch: PopBatchId,
     ) {
-        self.unlogged_batches.lock().push_back(AutoRenewedPopBatch {
-            group: group.into(),
-            topic: topic.into(),
-            queue,
-            batch,
-            invisible_until_ms: batch.pop_time.saturating_add(LEASE_MS),
-        });
+        self.batches_awaiting_first_renewal
+            .lock()
+            .push_back(AutoRenewedPopBatch {
+                group: group.into(),
+                topic: topic.into(),
+                queue,
+                batch,
+                invisible_until_ms: batch.pop_time.saturating_add(LEASE_MS),
+            });
     }
 
     /// Stores that the client holds the oldest `count` of its new batches, unless they are
@@ -511,10 +513,10 @@ impl GrpcSession {
             return;
         }
         let mut writer = PopLeaseRecordWriter::default();
-        let mut unrecorded = self.unlogged_batches.lock();
+        let mut unrecorded = self.batches_awaiting_first_renewal.lock();
         let count = count.min(unrecorded.len());
         for held in unrecorded.drain(..count) {
-            let (place, holder) = ((held.queue, held.batch), Some(self.holder));
+            let (place, holder) = ((held.queue, held.batch), Some(self.auto_renew_consumer_id));
             if leases::renew(
                 broker,
                 &held.group,
@@ -524,7 +526,7 @@ impl GrpcSession {
                 holder,
                 &mut writer,
             ) {
-                self.renewed_batches.lock().push(held);
+                self.auto_renewed_batches.lock().push(held);
             }
         }
         drop(unrecorded);
@@ -537,11 +539,11 @@ impl GrpcSession {
         let now = broker.node.clock.now_ms();
         let is_open = self.is_open();
         let mut writer = PopLeaseRecordWriter::default();
-        let mut added = broker.leases.claim(self.holder);
+        let mut added = broker.pop_leases.claim(self.auto_renew_consumer_id);
         if !is_open {
-            added.extend(self.unlogged_batches.lock().drain(..));
+            added.extend(self.batches_awaiting_first_renewal.lock().drain(..));
         }
-        let mut batches = self.renewed_batches.lock();
+        let mut batches = self.auto_renewed_batches.lock();
         if !added.is_empty() {
             // The session has some of them already if this broker was the master before.
             batches.append(&mut added);
@@ -563,7 +565,10 @@ impl GrpcSession {
                 DISCONNECTED_LEASE_MS
             };
             held.invisible_until_ms = now + time;
-            let (place, holder) = ((held.queue, held.batch), is_open.then_some(self.holder));
+            let (place, holder) = (
+                (held.queue, held.batch),
+                is_open.then_some(self.auto_renew_consumer_id),
+            );
             leases::renew(
                 broker,
                 &held.group,

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::pop::queue::QueuePopLeases;
-use broker_core::pop::{PopQueueId, PopTopicKind};
+use broker_core::pop::{PopQueueId, PopSourceTopicKind};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
-use crate::group_topics::ConsumerGroupTopics;
+use crate::group_topics::ConsumedTopicsSnapshot;
 use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent, is_parent_of};
 
 /// The age of a message may have to be read from disk. After this time, the remaining ages are left
@@ -23,23 +23,23 @@ pub(super) struct ConsumerLag {
     pub(super) group: String,
     pub(super) topic: String,
     /// Whether these are messages that were popped before, and are delivered again.
-    pub(super) is_retry: bool,
+    pub(super) is_retry_topic: bool,
     /// Messages that no consumer has got yet.
-    pub(super) ready: i64,
+    pub(super) ready_message_count: i64,
     /// Messages that consumers have got, but not acknowledged.
-    pub(super) in_flight: i64,
+    pub(super) in_flight_message_count: i64,
     /// How long the first message that is not acknowledged has been waiting; `None` if there was no
     /// time to read it, or the read failed.
-    pub(super) lag_ms: Option<i64>,
+    pub(super) oldest_unacked_age_ms: Option<i64>,
     /// The same for the first message that no consumer has got.
-    pub(super) queueing_ms: Option<i64>,
+    pub(super) oldest_unread_age_ms: Option<i64>,
 }
 
 /// Groups with their topics, except retry topics.
 pub(super) fn pairs(broker: &BrokerState) -> Vec<(String, String)> {
     let mut pairs = Vec::new();
     for group in broker.metadata.groups.names() {
-        let mut topics = ConsumerGroupTopics::of(broker, &group).all();
+        let mut topics = ConsumedTopicsSnapshot::of(broker, &group).all();
         topics.extend(bound_parent(broker, &group));
         let topics = topics.into_iter().filter(|topic| {
             !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) && !store::is_light_queue(topic)
@@ -58,26 +58,26 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
             all.extend(of_lite_topics(broker, group));
             continue;
         }
-        let is_popped = broker.leases.find(&group, &topic).is_some();
-        let sources: &[PopTopicKind] = if is_popped {
+        let is_popped = broker.pop_leases.find(&group, &topic).is_some();
+        let sources: &[PopSourceTopicKind] = if is_popped {
             &[
-                PopTopicKind::Topic,
-                PopTopicKind::Retry,
-                PopTopicKind::RetryV2,
+                PopSourceTopicKind::Topic,
+                PopSourceTopicKind::Retry,
+                PopSourceTopicKind::RetryV2,
             ]
         } else {
-            &[PopTopicKind::Topic]
+            &[PopSourceTopicKind::Topic]
         };
         let found = sources.iter().filter_map(|source| {
             let (mut backlog, first) = measure(broker, &group, &topic, *source)?;
             let stored = source.topic(&group, &topic);
-            let age = |first: OldestBacklogMessage| {
+            let age = |first: OldestBacklogMessagePosition| {
                 let in_time = broker.node.clock.monotonic() < deadline;
                 in_time.then(|| first.age_ms(broker, &stored))?
             };
-            backlog.lag_ms = age(first.unacknowledged);
-            backlog.queueing_ms = if first.unread == first.unacknowledged {
-                backlog.lag_ms
+            backlog.oldest_unacked_age_ms = age(first.unacknowledged);
+            backlog.oldest_unread_age_ms = if first.unread == first.unacknowledged {
+                backlog.oldest_unacked_age_ms
             } else {
                 age(first.unread)
             };
@@ -94,25 +94,25 @@ fn of_lite_topics(broker: &BrokerState, group: String) -> Option<ConsumerLag> {
     let age_ms = lag.age_ms(broker.node.clock.now_ms());
     Some(ConsumerLag {
         group,
-        is_retry: false,
-        ready: lag.messages - lag.in_flight,
-        in_flight: lag.in_flight,
-        lag_ms: lag.failed_read.is_none().then_some(age_ms),
-        queueing_ms: None,
+        is_retry_topic: false,
+        ready_message_count: lag.unacked_message_count - lag.in_flight_message_count,
+        in_flight_message_count: lag.in_flight_message_count,
+        oldest_unacked_age_ms: lag.failed_read.is_none().then_some(age_ms),
+        oldest_unread_age_ms: None,
         topic: lag.parent_topic,
     })
 }
 
 /// The first of several messages in the log, in different queues of a topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct OldestBacklogMessage {
+struct OldestBacklogMessagePosition {
     /// Position, queue, and offset there.
     place: Option<(i64, i32, i64)>,
     /// A queue could not be read, and may have an older message.
     is_unknown: bool,
 }
 
-impl OldestBacklogMessage {
+impl OldestBacklogMessagePosition {
     /// Looks at the messages of a queue from `offset` to `end`.
     fn add(&mut self, broker: &BrokerState, topic: &str, queue_id: i32, offset: i64, end: i64) {
         // Older messages are deleted.
@@ -145,8 +145,8 @@ impl OldestBacklogMessage {
 
 #[derive(Default)]
 struct OldestUnackedAndUnreadMessages {
-    unacknowledged: OldestBacklogMessage,
-    unread: OldestBacklogMessage,
+    unacknowledged: OldestBacklogMessagePosition,
+    unread: OldestBacklogMessagePosition,
 }
 
 /// Everything but the ages. Returns `None` if there is no such topic, or a queue cannot be loaded.
@@ -154,15 +154,15 @@ fn measure(
     broker: &BrokerState,
     group: &str,
     topic: &str,
-    topic_kind: PopTopicKind,
+    topic_kind: PopSourceTopicKind,
 ) -> Option<(ConsumerLag, OldestUnackedAndUnreadMessages)> {
     let stored = &*topic_kind.topic(group, topic);
     let config = &broker.metadata.topics.get(stored)?.config;
     let committed = broker.metadata.offsets.offsets(group, stored);
-    let leases = broker.leases.find(group, topic);
+    let leases = broker.pop_leases.find(group, topic);
     // As in its statistics, a group that pulls from a topic has all of its queues to read.
     let reads_all_queues = leases.is_none()
-        && (committed.is_some() || ConsumerGroupTopics::of(broker, group).assigns_queues());
+        && (committed.is_some() || ConsumedTopicsSnapshot::of(broker, group).assigns_queues());
     let (mut ready, mut in_flight) = (0, 0);
     let mut firsts = OldestUnackedAndUnreadMessages::default();
     for id in 0..config.write_queue_nums.max(config.read_queue_nums) {
@@ -197,11 +197,11 @@ fn measure(
     let backlog = ConsumerLag {
         group: group.to_owned(),
         topic: topic.to_owned(),
-        is_retry: topic_kind != PopTopicKind::Topic,
-        ready,
-        in_flight,
-        lag_ms: None,
-        queueing_ms: None,
+        is_retry_topic: topic_kind != PopSourceTopicKind::Topic,
+        ready_message_count: ready,
+        in_flight_message_count: in_flight,
+        oldest_unacked_age_ms: None,
+        oldest_unread_age_ms: None,
     };
     Some((backlog, firsts))
 }

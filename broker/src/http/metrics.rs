@@ -18,14 +18,14 @@ pub(super) fn text(context: &BrokerContext) -> String {
     let settings = &broker.node.settings;
     // The first three are upstream's, on every metric.
     let mut page = MetricsPage::new(vec![
-        ("cluster", settings.raw.broker_cluster_name.clone()),
+        ("cluster", settings.raw_config.broker_cluster_name.clone()),
         ("node_type", "broker".to_owned()),
-        ("node_id", settings.raw.broker_name.clone()),
+        ("node_id", settings.raw_config.broker_name.clone()),
     ]);
     let identity = vec![
         ("id", broker.node.role.current().broker_id.to_string()),
         ("address", broker.node.address()),
-        ("config_hash", settings.config_hash.clone()),
+        ("config_hash", settings.config_file_hash.clone()),
         ("version", env!("CARGO_PKG_VERSION").to_owned()),
     ];
     page.gauges(
@@ -79,12 +79,12 @@ pub(super) fn text(context: &BrokerContext) -> String {
     page.gauge(
         "rocketmq_broker_waiting_sends",
         "sends that wait for the log",
-        broker.acks.waiting(),
+        broker.pending_send_acks.waiting(),
     );
     page.gauge(
         "rocketmq_broker_in_flight_bytes",
         "bytes of sends that wait for the log",
-        broker.acks.bytes_in_flight(),
+        broker.pending_send_acks.bytes_in_flight(),
     );
     page.memory("rocketmq_broker", &broker.node.memory);
     let transactions = &broker.node.metrics;
@@ -122,7 +122,7 @@ pub(super) fn text(context: &BrokerContext) -> String {
     page.gauge(
         "rocketmq_broker_lite_subscriptions",
         "subscriptions to lite topics, which maxLiteSubscriptionCount limits",
-        broker.lite.len(),
+        broker.lite_subscriptions.len(),
     );
     page.gauge(
         "rocketmq_broker_registered_name_servers",
@@ -166,7 +166,11 @@ pub(super) fn text(context: &BrokerContext) -> String {
         "bytes written but not on disk yet",
         figures.unflushed_bytes,
     );
-    page.gauge("rocketmq_store_queues", "queues in memory", figures.queues);
+    page.gauge(
+        "rocketmq_store_queues",
+        "queues in memory",
+        figures.consume_queue_count,
+    );
     page.flag(
         "rocketmq_store_writable",
         "1 when the store accepts messages",
@@ -201,13 +205,13 @@ fn security(page: &mut MetricsPage, broker: &broker_core::BrokerState) {
         expires.into_iter().collect(),
     );
     let denials = match &broker.node.acl {
-        Some(acl) => Some(&acl.refusals),
+        Some(acl) => Some(&acl.denial_counters),
         None => broker
             .node
             .settings
-            .raw
+            .raw_config
             .authentication_enabled
-            .then_some(&broker.metadata.users.refusals),
+            .then_some(&broker.metadata.users.denial_counters),
     };
     let refused = denials.map_or_else(Vec::new, |refusals| {
         let reasons = [

@@ -9,7 +9,7 @@ mod upstream_metrics;
 use std::sync::{Arc, OnceLock, Weak};
 
 use broker_core::node::BrokerLifecyclePhase;
-use remoting::http::ProbeFailure;
+use remoting::http::HealthProbeFailure;
 use runtime::sync::Mutex;
 
 use crate::context::BrokerContext;
@@ -17,7 +17,7 @@ use crate::context::BrokerContext;
 /// The state behind the probes. It exists before the store is opened and until after it is closed.
 #[derive(Default)]
 pub struct HealthProbeState {
-    services: OnceLock<Weak<BrokerContext>>,
+    broker_context: OnceLock<Weak<BrokerContext>>,
     server: Mutex<Option<remoting::http::HealthProbeServer>>,
 }
 
@@ -27,7 +27,7 @@ impl HealthProbeState {
     }
 
     pub(crate) fn attach(&self, context: &Arc<BrokerContext>) {
-        let _ = self.services.set(Arc::downgrade(context));
+        let _ = self.broker_context.set(Arc::downgrade(context));
     }
 
     pub(crate) fn stop(&self) {
@@ -35,30 +35,32 @@ impl HealthProbeState {
     }
 
     fn services(&self) -> Option<Arc<BrokerContext>> {
-        self.services.get()?.upgrade()
+        self.broker_context.get()?.upgrade()
     }
 }
 
 impl remoting::http::HealthCheck for HealthProbeState {
-    fn live(&self) -> Result<(), ProbeFailure> {
+    fn live(&self) -> Result<(), HealthProbeFailure> {
         match self.services().and_then(|c| c.state.store.poisoned()) {
             // Only a restart helps, because it recovers the store from disk.
-            Some(reason) => Err(ProbeFailure::new(format!("the store failed: {reason}"))),
+            Some(reason) => Err(HealthProbeFailure::new(format!(
+                "the store failed: {reason}"
+            ))),
             None => Ok(()),
         }
     }
 
-    fn started(&self) -> Result<(), ProbeFailure> {
+    fn started(&self) -> Result<(), HealthProbeFailure> {
         match self.services() {
             Some(context) if context.state.node.phase() != BrokerLifecyclePhase::Starting => Ok(()),
-            _ => Err(ProbeFailure::new("the store is being opened")),
+            _ => Err(HealthProbeFailure::new("the store is being opened")),
         }
     }
 
-    fn ready(&self) -> Result<(), ProbeFailure> {
+    fn ready(&self) -> Result<(), HealthProbeFailure> {
         self.started()?;
         let Some(context) = self.services() else {
-            return Err(ProbeFailure::new("stopped"));
+            return Err(HealthProbeFailure::new("stopped"));
         };
         context.ready()
     }

@@ -62,19 +62,19 @@ pub(super) fn add(page: &mut MetricsPage, all: &[QuotaMetricSeries]) {
     page.counters(
         "rocketmq_quota_charged",
         "messages or bytes that were counted against a rate",
-        rows(rates.iter().copied(), |of| &of.used),
+        rows(rates.iter().copied(), |of| &of.usage),
     );
     page.gauges(
         "rocketmq_quota_in_use",
         "connections or waiting polls that count against a limit",
-        rows(counts, |of| &of.used),
+        rows(counts, |of| &of.usage),
     );
     page.counters(
         "rocketmq_quota_delayed_requests",
         "requests that waited for a rate",
-        rows(rates.iter().copied(), |of| &of.delayed),
+        rows(rates.iter().copied(), |of| &of.delayed_count),
     );
-    let delays = rows(rates, |of| &of.delay_us).into_iter();
+    let delays = rows(rates, |of| &of.total_delay_us).into_iter();
     page.counters(
         "rocketmq_quota_delay_seconds",
         "sum of the times for which requests waited for a rate",
@@ -83,7 +83,7 @@ pub(super) fn add(page: &mut MetricsPage, all: &[QuotaMetricSeries]) {
     page.counters(
         "rocketmq_quota_refused_requests",
         "requests that were refused because of a limit",
-        rows(all, |of| &of.refused),
+        rows(all, |of| &of.refused_count),
     );
 }
 

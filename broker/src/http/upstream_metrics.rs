@@ -36,14 +36,14 @@ pub(super) fn add(page: &mut MetricsPage, broker: &BrokerState) {
     page.gauges(
         "rocketmq_broker_series_left_out",
         "series that are missing here because of metricsOtelCardinalityLimit",
-        limit.omitted_series,
+        limit.omitted_series_counts,
     );
 }
 
 /// Keeps the response small on a broker with very many topics or groups.
 struct MetricCardinalityLimit {
     max_series: usize,
-    omitted_series: Vec<(MetricLabels, usize)>,
+    omitted_series_counts: Vec<(MetricLabels, usize)>,
 }
 
 impl MetricCardinalityLimit {
@@ -51,14 +51,14 @@ impl MetricCardinalityLimit {
         let most = broker.node.config().metrics_otel_cardinality_limit;
         Self {
             max_series: usize::try_from(most).unwrap_or(usize::MAX),
-            omitted_series: Vec::new(),
+            omitted_series_counts: Vec::new(),
         }
     }
 
     /// Keeps the first rows, so that these are the same ones each time.
     fn cut<T>(&mut self, kind: &str, mut rows: Vec<T>) -> Vec<T> {
         let left_out = rows.len().saturating_sub(self.max_series);
-        self.omitted_series
+        self.omitted_series_counts
             .push((vec![("kind", kind.to_owned())], left_out));
         rows.truncate(self.max_series);
         rows
@@ -67,9 +67,9 @@ impl MetricCardinalityLimit {
 
 fn broker_itself(page: &mut MetricsPage, broker: &BrokerState) {
     let waiting = [
-        ("send", broker.acks.waiting()),
+        ("send", broker.pending_send_acks.waiting()),
         ("pull", broker.pools.cold_reads.tasks()),
-        ("admin", broker.pools.blocking.tasks()),
+        ("admin", broker.pools.admin_requests.tasks()),
     ];
     page.gauges(
         "rocketmq_processor_watermark",
@@ -211,7 +211,7 @@ fn consumers(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCar
             let labels = vec![
                 ("consumer_group", backlog.group.clone()),
                 ("topic", backlog.topic.clone()),
-                ("is_retry", backlog.is_retry.to_string()),
+                ("is_retry", backlog.is_retry_topic.to_string()),
                 (
                     "is_system",
                     is_system(broker, &backlog.topic, &backlog.group),
@@ -224,27 +224,27 @@ fn consumers(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCar
     page.gauges(
         "rocketmq_consumer_lag_messages",
         "messages that a group has not acknowledged",
-        rows(|b| Some(b.ready + b.in_flight)),
+        rows(|b| Some(b.ready_message_count + b.in_flight_message_count)),
     );
     page.gauges(
         "rocketmq_consumer_lag_latency_milliseconds",
         "age of the first message that a group has not acknowledged; 0 without such a message",
-        rows(|b| b.lag_ms),
+        rows(|b| b.oldest_unacked_age_ms),
     );
     page.gauges(
         "rocketmq_consumer_ready_messages",
         "messages that no consumer of a group has got yet",
-        rows(|b| Some(b.ready)),
+        rows(|b| Some(b.ready_message_count)),
     );
     page.gauges(
         "rocketmq_consumer_queueing_latency_milliseconds",
         "age of the first message that no consumer of a group has got yet; 0 without such a message",
-        rows(|b| b.queueing_ms),
+        rows(|b| b.oldest_unread_age_ms),
     );
     page.gauges(
         "rocketmq_consumer_inflight_messages",
         "messages that consumers of a group have got, but not acknowledged",
-        rows(|b| Some(b.in_flight)),
+        rows(|b| Some(b.in_flight_message_count)),
     );
     // Groups without dead letters are there with 0. Otherwise nobody would see their first one as
     // an increase.
@@ -340,7 +340,7 @@ fn delayed(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardi
     let mut levels = Vec::new();
     for waiting in broker.schedule.waiting() {
         let (level, queue_id) = (waiting.level, queue_of_level(waiting.level));
-        levels.push((vec![("level", level.to_string())], waiting.messages));
+        levels.push((vec![("level", level.to_string())], waiting.message_count));
         let stored =
             broker
                 .store

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::REVIVE_TOPIC_PREFIX;
-use broker_core::pop::PopTopicKind;
+use broker_core::pop::PopSourceTopicKind;
 use broker_core::pop::queue::MAX_BATCH;
-use broker_core::service::ServiceSignal;
+use broker_core::service::ServiceWakeupSignal;
 use protocol::json;
 use protocol::message::{MessageRecordView, property};
 use serde::Deserialize;
@@ -105,10 +105,10 @@ impl PopCheckpoint {
 #[derive(Debug, Default)]
 struct UnackedPopCheckpoints {
     /// By their offset.
-    checkpoints: BTreeMap<i64, PopCheckpoint>,
+    by_revive_offset: BTreeMap<i64, PopCheckpoint>,
     acked_offsets: HashMap<PopCheckpointKey, Vec<i64>>,
     /// The latest end of a batch. Records come in the order of these times.
-    latest_revive_ms: i64,
+    latest_revive_time_ms: i64,
 }
 
 impl UnackedPopCheckpoints {
@@ -119,8 +119,8 @@ impl UnackedPopCheckpoints {
                 let Ok(checkpoint) = json::from_slice::<PopCheckpoint>(body) else {
                     return false;
                 };
-                self.latest_revive_ms = self.latest_revive_ms.max(checkpoint.end());
-                self.checkpoints.insert(offset, checkpoint);
+                self.latest_revive_time_ms = self.latest_revive_time_ms.max(checkpoint.end());
+                self.by_revive_offset.insert(offset, checkpoint);
             }
             b"ack" | b"bAck" => {
                 let Ok(acknowledgement) = json::from_slice::<PopAckRecord>(body) else {
@@ -144,7 +144,9 @@ impl UnackedPopCheckpoints {
     /// Removes the batches whose time was over before `time`. Returns them with their messages that
     /// were not acknowledged.
     fn take_ended(&mut self, time: i64) -> Vec<(PopCheckpointKey, Vec<i64>)> {
-        let ended = self.checkpoints.extract_if(.., |_, one| one.end() < time);
+        let ended = self
+            .by_revive_offset
+            .extract_if(.., |_, one| one.end() < time);
         let ended: Vec<PopCheckpoint> = ended.map(|(_, checkpoint)| checkpoint).collect();
         ended
             .into_iter()
@@ -164,8 +166,8 @@ impl UnackedPopCheckpoints {
 }
 
 /// Copies messages back whose time is over. Does nothing if Apache's broker never had this store.
-pub(super) fn finish(broker: &Arc<BrokerState>, signal: &ServiceSignal) {
-    let cluster = &broker.node.settings.raw.broker_cluster_name;
+pub(super) fn finish(broker: &Arc<BrokerState>, signal: &ServiceWakeupSignal) {
+    let cluster = &broker.node.settings.raw_config.broker_cluster_name;
     let name = format!("{REVIVE_TOPIC_PREFIX}{cluster}");
     let Some(topic) = broker.metadata.topics.get(&name) else {
         return;
@@ -192,7 +194,7 @@ fn finish_queue(
     topic: &str,
     queue_id: i32,
     until: i64,
-    signal: &ServiceSignal,
+    signal: &ServiceWakeupSignal,
 ) -> Result<(), PutError> {
     let (store, offsets) = (&broker.store, &broker.metadata.offsets);
     let (min, max) = store.offset_range(topic, queue_id)?;
@@ -226,12 +228,12 @@ fn finish_queue(
         }
         next += i64::try_from(units.len()).unwrap_or(i64::MAX);
         let time = if next < max {
-            open.latest_revive_ms - SLACK
+            open.latest_revive_time_ms - SLACK
         } else {
-            until.max(open.latest_revive_ms - SLACK)
+            until.max(open.latest_revive_time_ms - SLACK)
         };
         copy_back(broker, &open.take_ended(time), signal)?;
-        let first = open.checkpoints.keys().next();
+        let first = open.by_revive_offset.keys().next();
         let all_before = first.copied().unwrap_or(next);
         if all_before > committed {
             offsets.commit(GROUP, topic, queue_id, all_before - 1);
@@ -246,9 +248,9 @@ fn finish_queue(
 fn copy_back(
     broker: &Arc<BrokerState>,
     ended: &[(PopCheckpointKey, Vec<i64>)],
-    signal: &ServiceSignal,
+    signal: &ServiceWakeupSignal,
 ) -> Result<(), PutError> {
-    let epoch = broker.acks.epoch();
+    let epoch = broker.pending_send_acks.epoch();
     // Fail before the first append, or every attempt would copy the readable messages again. The
     // records are not kept, because together they may not fit into memory.
     for (key, open) in ended {
@@ -264,7 +266,7 @@ fn copy_back(
         let Some(settings) = broker.metadata.groups.find(&key.group) else {
             continue;
         };
-        let original = [PopTopicKind::Retry, PopTopicKind::RetryV2]
+        let original = [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2]
             .iter()
             .find_map(|source| source.original(&key.group, &key.topic))
             .unwrap_or(&key.topic);
@@ -328,7 +330,8 @@ fn copy_back(
         return Ok(());
     }
     while !(broker.wait_written(end, epoch) && broker.store.wait_flushed(end, FLUSH_TIMEOUT)) {
-        let is_lost = broker.acks.epoch() != epoch || broker.store.poisoned().is_some();
+        let is_lost =
+            broker.pending_send_acks.epoch() != epoch || broker.store.poisoned().is_some();
         if is_lost || signal.is_stopped() {
             return Err(PutError::Busy("the log was not flushed"));
         }
@@ -339,9 +342,9 @@ fn copy_back(
     );
     for (key, _) in ended {
         for source in [
-            PopTopicKind::Retry,
-            PopTopicKind::RetryV2,
-            PopTopicKind::Topic,
+            PopSourceTopicKind::Retry,
+            PopSourceTopicKind::RetryV2,
+            PopSourceTopicKind::Topic,
         ] {
             if let Some(topic) = source.original(&key.group, &key.topic) {
                 broker.suspended_polls.wake_pop(topic, &key.group);

@@ -5,31 +5,31 @@ use std::borrow::Cow;
 use crate::authorization::{AccessControlledRequest, AclResources, consumed};
 
 /// A request of a consumer group for the messages of a topic, or about their leases.
-pub(crate) struct ConsumePermissionCheck<'a> {
+pub(crate) struct ConsumeAuthorizationRequest<'a> {
     /// The request's code.
-    pub(crate) code: i32,
+    pub(crate) request_code: i32,
     pub(crate) group: Cow<'a, str>,
     /// The original topic, also for messages of a retry topic.
     pub(crate) topic: Cow<'a, str>,
 }
 
-impl<'a> ConsumePermissionCheck<'a> {
+impl<'a> ConsumeAuthorizationRequest<'a> {
     pub(crate) fn new(
         code: i32,
         group: impl Into<Cow<'a, str>>,
         topic: impl Into<Cow<'a, str>>,
     ) -> Self {
         Self {
-            code,
+            request_code: code,
             group: group.into(),
             topic: topic.into(),
         }
     }
 }
 
-impl AccessControlledRequest for ConsumePermissionCheck<'_> {
+impl AccessControlledRequest for ConsumeAuthorizationRequest<'_> {
     fn code(&self) -> i32 {
-        self.code
+        self.request_code
     }
 
     fn resources(&self) -> AclResources<'_> {

@@ -10,9 +10,9 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::metadata::topic::LEASE_TOPIC;
 use broker_core::pop::handle::ReceiptHandle;
-use broker_core::pop::queue::{AutoRenewConsumerId, PopBatchId, PopLeaseChange, QueuePopLeases};
+use broker_core::pop::queue::{PopAutoRenewConsumerId, PopBatchId, PopLeaseChange, QueuePopLeases};
 use broker_core::pop::record::PopLeaseRecordWriter;
-use broker_core::pop::{PopQueueId, PopTopicKind};
+use broker_core::pop::{PopQueueId, PopSourceTopicKind};
 use bytes::Bytes;
 use protocol::message::MessageRecordView;
 use protocol::{lite, response_code};
@@ -20,8 +20,8 @@ use store::{AppendResult, PutError, ReadError};
 use tokio::time::timeout;
 
 use super::append_leases;
-use super::consume_request::ConsumePermissionCheck;
-use crate::append::group_commit::DurabilityTarget;
+use super::consume_request::ConsumeAuthorizationRequest;
+use crate::append::group_commit::ResponseDurabilityRequirement;
 use crate::append::inner::own_topic;
 use crate::authorization::Authorized;
 use crate::request_error::RequestError;
@@ -42,14 +42,14 @@ impl From<&ReceiptHandle> for PoppedMessageId {
         Self {
             queue: handle.queue,
             batch: handle.batch,
-            offset: handle.offset,
+            offset: handle.queue_offset,
         }
     }
 }
 
 /// The same with its group and topic, for the broker's own changes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LeasedMessageRef<'a> {
+pub(super) struct PoppedMessageRef<'a> {
     pub(super) group: &'a str,
     /// The original topic, also if the message comes from a retry topic; or the queue of a lite
     /// topic.
@@ -63,7 +63,7 @@ pub(super) struct LeasedMessageRef<'a> {
 /// Consumers of lite topics are not told where a batch starts.
 fn locate<'a>(
     broker: &BrokerState,
-    request: &'a ConsumePermissionCheck<'_>,
+    request: &'a ConsumeAuthorizationRequest<'_>,
     lite_topic: Option<&str>,
     mut message: PoppedMessageId,
 ) -> (Cow<'a, str>, PoppedMessageId) {
@@ -72,7 +72,7 @@ fn locate<'a>(
     };
     let queue = lite::queue_name(&request.topic, name);
     message.queue = PopQueueId::LITE;
-    if let Some(topic_leases) = broker.leases.find(&request.group, &queue)
+    if let Some(topic_leases) = broker.pop_leases.find(&request.group, &queue)
         && let Some(lease_queues) = topic_leases.lock()
         && let Some(leases) = lease_queues.queues.get(&message.queue)
         && let Some(batch) = leases.batch_of(message.batch.pop_time, message.offset)
@@ -84,25 +84,25 @@ fn locate<'a>(
 
 /// How long a message stays on lease from now on.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct InvisibleTime {
-    pub(crate) ms: i64,
+pub(crate) struct InvisibleTimeChange {
+    pub(crate) duration_ms: i64,
     /// Its next delivery counts as the same attempt.
-    pub(crate) is_suspended: bool,
+    pub(crate) keeps_reconsume_times: bool,
 }
 
-impl InvisibleTime {
+impl InvisibleTimeChange {
     /// The attempt has failed if the message is not acknowledged within this time.
     pub(super) fn counted(ms: i64) -> Self {
         Self {
-            ms,
-            is_suspended: false,
+            duration_ms: ms,
+            keeps_reconsume_times: false,
         }
     }
 }
 
 /// What an acknowledgement has found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AckOutcome {
+pub(crate) enum PopAckOutcome {
     /// The message was on lease with this handle.
     Released,
     /// Its lease had ended before, and nobody has it.
@@ -114,11 +114,11 @@ pub(crate) enum AckOutcome {
 /// Ends the leases of messages that were consumed. `outcome` is called for each, in order.
 pub(crate) fn acknowledge_all(
     broker: &BrokerState,
-    request: &Authorized<ConsumePermissionCheck<'_>>,
+    request: &Authorized<ConsumeAuthorizationRequest<'_>>,
     lite_topic: Option<&str>,
     messages: &[PoppedMessageId],
     writer: &mut PopLeaseRecordWriter,
-    mut outcome: impl FnMut(AckOutcome),
+    mut outcome: impl FnMut(PopAckOutcome),
 ) {
     let group = &*request.group;
     if lite_topic.is_none() {
@@ -133,7 +133,7 @@ pub(crate) fn acknowledge_all(
 /// The same for a message that the broker has moved to another topic.
 pub(super) fn acknowledge(
     broker: &BrokerState,
-    claim: &LeasedMessageRef<'_>,
+    claim: &PoppedMessageRef<'_>,
     writer: &mut PopLeaseRecordWriter,
 ) {
     let message = PoppedMessageId {
@@ -156,9 +156,9 @@ fn release(
     (group, topic): (&str, &str),
     messages: &[PoppedMessageId],
     writer: &mut PopLeaseRecordWriter,
-    mut outcome: impl FnMut(AckOutcome),
+    mut outcome: impl FnMut(PopAckOutcome),
 ) {
-    let topic_leases = broker.leases.find(group, topic);
+    let topic_leases = broker.pop_leases.find(group, topic);
     let mut lease_queues = topic_leases.as_ref().and_then(|found| found.lock());
     let (is_lite, mut frees_queue) = (topic.starts_with(lite::QUEUE_PREFIX), false);
     for run in messages.chunk_by(|a, b| (a.queue, a.batch) == (b.queue, b.batch)) {
@@ -172,8 +172,8 @@ fn release(
             let committed = is_lite.then(|| offsets.query(group, topic, 0)).flatten();
             for message in run {
                 outcome(match committed {
-                    Some(committed) if message.offset < committed => AckOutcome::EndedBefore,
-                    _ => AckOutcome::NotHeld,
+                    Some(committed) if message.offset < committed => PopAckOutcome::EndedBefore,
+                    _ => PopAckOutcome::NotHeld,
                 });
             }
             continue;
@@ -183,10 +183,10 @@ fn release(
             outcome(match leases.release(batch, message.offset) {
                 Some(PopLeaseChange::Released { messages, .. }) => {
                     released |= messages;
-                    AckOutcome::Released
+                    PopAckOutcome::Released
                 }
-                _ if leases.has_ended(message.offset) => AckOutcome::EndedBefore,
-                _ => AckOutcome::NotHeld,
+                _ if leases.has_ended(message.offset) => PopAckOutcome::EndedBefore,
+                _ => PopAckOutcome::NotHeld,
             });
         }
         if released != 0 {
@@ -207,7 +207,7 @@ fn release(
     }
     drop(lease_queues);
     if let Some(topic_leases) = topic_leases.as_ref().filter(|_| is_lite) {
-        broker.leases.remove_if_idle(topic_leases);
+        broker.pop_leases.remove_if_idle(topic_leases);
     }
     if frees_queue {
         broker.wake_consumers(topic, group);
@@ -217,14 +217,14 @@ fn release(
 /// [`extend`] for a consumer.
 pub(crate) fn change_invisible_time(
     broker: &BrokerState,
-    request: &Authorized<ConsumePermissionCheck<'_>>,
+    request: &Authorized<ConsumeAuthorizationRequest<'_>>,
     lite_topic: Option<&str>,
     message: PoppedMessageId,
-    time: InvisibleTime,
+    time: InvisibleTimeChange,
     writer: &mut PopLeaseRecordWriter,
 ) -> Option<PopBatchId> {
     let (topic, message) = locate(broker, request, lite_topic, message);
-    let claim = LeasedMessageRef {
+    let claim = PoppedMessageRef {
         group: &request.group,
         topic: &topic,
         queue: message.queue,
@@ -238,16 +238,16 @@ pub(crate) fn change_invisible_time(
 /// on lease with this handle.
 pub(super) fn extend(
     broker: &BrokerState,
-    claim: &LeasedMessageRef<'_>,
-    time: InvisibleTime,
+    claim: &PoppedMessageRef<'_>,
+    time: InvisibleTimeChange,
     writer: &mut PopLeaseRecordWriter,
 ) -> Option<PopBatchId> {
-    let topic_leases = broker.leases.find(claim.group, claim.topic)?;
+    let topic_leases = broker.pop_leases.find(claim.group, claim.topic)?;
     let mut lease_queues = topic_leases.lock()?;
     let leases = lease_queues.queues.get_mut(&claim.queue)?;
     let now = broker.node.clock.now_ms();
-    let until = now.saturating_add(time.ms.max(0));
-    let (id, changes) = if time.is_suspended {
+    let until = now.saturating_add(time.duration_ms.max(0));
+    let (id, changes) = if time.keeps_reconsume_times {
         leases.suspend(claim.batch, claim.offset, (now, until))?
     } else {
         leases.extend(claim.batch, claim.offset, (now, until))?
@@ -257,14 +257,14 @@ pub(super) fn extend(
         writer.push(claim.group, claim.topic, claim.queue, change);
     }
     drop(lease_queues);
-    broker.leases.schedule_expiry(until);
+    broker.pop_leases.schedule_expiry(until);
     Some(id)
 }
 
 /// The position in the log of a message that is on lease with this handle. May read from disk.
 pub(crate) fn position_if_held(
     broker: &BrokerState,
-    request: &Authorized<ConsumePermissionCheck<'_>>,
+    request: &Authorized<ConsumeAuthorizationRequest<'_>>,
     lite_topic: Option<&str>,
     message: PoppedMessageId,
 ) -> Result<Option<i64>, ReadError> {
@@ -276,7 +276,7 @@ pub(crate) fn position_if_held(
             offset,
         },
     ) = locate(broker, request, lite_topic, message);
-    let topic_leases = broker.leases.find(&request.group, &topic);
+    let topic_leases = broker.pop_leases.find(&request.group, &topic);
     let held =
         topic_leases.and_then(|leases| leases.lock()?.queues.get(&queue)?.release(batch, offset));
     if held.is_none() {
@@ -295,10 +295,10 @@ pub(crate) fn renew(
     topic: &str,
     (queue, batch): (PopQueueId, PopBatchId),
     invisible_ms: i64,
-    holder: Option<AutoRenewConsumerId>,
+    holder: Option<PopAutoRenewConsumerId>,
     writer: &mut PopLeaseRecordWriter,
 ) -> bool {
-    let Some(topic_leases) = broker.leases.find(group, topic) else {
+    let Some(topic_leases) = broker.pop_leases.find(group, topic) else {
         return false;
     };
     let Some(mut lease_queues) = topic_leases.lock() else {
@@ -314,7 +314,7 @@ pub(crate) fn renew(
     leases.apply(&change);
     writer.push(group, topic, queue, &change);
     drop(lease_queues);
-    broker.leases.schedule_expiry(until);
+    broker.pop_leases.schedule_expiry(until);
     true
 }
 
@@ -350,18 +350,18 @@ pub(super) fn log_restart(
 
 /// Waits a limited time until a new master has read the leases.
 pub(crate) async fn loaded(broker: &BrokerState) {
-    if !broker.leases.is_loaded() {
-        let _ = timeout(LOAD_TIMEOUT, broker.leases.wait_loaded()).await;
+    if !broker.pop_leases.is_loaded() {
+        let _ = timeout(LOAD_TIMEOUT, broker.pop_leases.wait_loaded()).await;
     }
 }
 
 /// Blocks until a new master has read the leases. A reset or a deletion before that would miss
 /// them, and they would come back.
 pub(crate) fn wait_loaded(broker: &BrokerState) -> Result<(), RequestError> {
-    let is_ready = || broker.leases.is_loaded() || !broker.node.is_master();
+    let is_ready = || broker.pop_leases.is_loaded() || !broker.node.is_master();
     if !is_ready() {
         broker.node.clock.wait(&is_ready, &mut || {
-            broker.pools.blocking.wait(loaded(broker));
+            broker.pools.admin_requests.wait(loaded(broker));
         });
     }
     let remark = "the leases of popped messages are being read from the log";
@@ -373,10 +373,10 @@ pub(crate) fn wait_loaded(broker: &BrokerState) -> Result<(), RequestError> {
 /// a restart, if no consumer pops before.
 pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i32, next: i64) {
     let id = PopQueueId {
-        topic_kind: PopTopicKind::Topic,
+        topic_kind: PopSourceTopicKind::Topic,
         id: queue_id,
     };
-    if let Some(topic_leases) = broker.leases.find(group, topic)
+    if let Some(topic_leases) = broker.pop_leases.find(group, topic)
         && let Some(mut lease_queues) = topic_leases.lock()
         && let Some(leases) = lease_queues.queues.get_mut(&id)
     {
@@ -387,7 +387,9 @@ pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i3
 
 /// Ends all leases of a group whose offsets are deleted. They would commit the old offsets again.
 pub(crate) fn clear_group(broker: &BrokerState, deleted: &str) -> Result<(), PutError> {
-    broker.leases.remove_queues(|group, _, _| group == deleted);
+    broker
+        .pop_leases
+        .remove_queues(|group, _, _| group == deleted);
     let mut writer = PopLeaseRecordWriter::default();
     // Idle queues are not in the table, but a new master may still read their records.
     let queue = broker.store.find_queue(LEASE_TOPIC, 0);
@@ -430,10 +432,11 @@ pub(crate) fn store(
 pub(crate) fn store_for_response(
     broker: &BrokerState,
     writer: &mut PopLeaseRecordWriter,
-) -> Result<DurabilityTarget, RequestError> {
-    let mut target = DurabilityTarget::nothing(broker);
+) -> Result<ResponseDurabilityRequirement, RequestError> {
+    let mut target = ResponseDurabilityRequirement::nothing(broker);
     if let Some(appended) = store(broker, writer).map_err(|error| refusal(&error))? {
-        (target.level, _) = broker.ack_level(&broker.node.config(), false, appended.end_phy_offset);
+        (target.ack_level, _) =
+            broker.ack_level(&broker.node.config(), false, appended.end_phy_offset);
         target.end_phy_offset = appended.end_phy_offset;
     }
     Ok(target)

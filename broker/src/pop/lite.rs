@@ -12,7 +12,7 @@ use protocol::lite;
 
 use super::single_queue::SingleQueuePopContext;
 use super::{PopAttemptOutcome, PopResultBuilder, ValidatedPopRequest};
-use crate::append::group_commit::DurabilityTarget;
+use crate::append::group_commit::ResponseDurabilityRequirement;
 use crate::pop::leases;
 
 const QUEUE: PopQueueId = PopQueueId::LITE;
@@ -23,7 +23,7 @@ const MAX_EXAMINED: usize = 256;
 pub(crate) struct LitePopClient {
     pub(crate) client_id: Box<str>,
     /// Its group gets all lite topics.
-    pub(crate) is_wildcard: bool,
+    pub(crate) subscribes_all_lite_topics: bool,
 }
 
 impl LitePopClient {
@@ -37,14 +37,16 @@ impl LitePopClient {
 }
 
 /// When a pop ends, in whatever way, the next one takes over what it has left in the ready list.
-pub(super) struct WakeNextLitePopOnDrop<'a>(
+pub(super) struct WakeNextLitePopWaiterOnDrop<'a>(
     pub(super) &'a BrokerState,
     pub(super) LiteClientKey<'a>,
 );
 
-impl Drop for WakeNextLitePopOnDrop<'_> {
+impl Drop for WakeNextLitePopWaiterOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.lite.wake_if_ready(self.1, &self.0.suspended_polls);
+        self.0
+            .lite_subscriptions
+            .wake_if_ready(self.1, &self.0.suspended_polls);
     }
 }
 
@@ -57,16 +59,21 @@ pub(super) fn attempt(
     memory: &mut Option<MemoryReservation>,
     may_block: bool,
 ) -> PopAttemptOutcome {
-    let (table, key) = (&broker.lite, consumer.key(job));
+    let (table, key) = (&broker.lite_subscriptions, consumer.key(job));
     let attempt = job.order_attempt_id.as_deref().unwrap_or_default();
-    match table.begin_pop(key, consumer.is_wildcard, attempt, job.connection_id) {
+    match table.begin_pop(
+        key,
+        consumer.subscribes_all_lite_topics,
+        attempt,
+        job.connection_id,
+    ) {
         Ok(false) => {}
         Ok(true) if may_block => scan(broker, key),
         Ok(true) => return PopAttemptOutcome::Disk(QUEUE),
         Err(exceeded) => return PopAttemptOutcome::Refused(exceeded.into()),
     }
     let mut collector = PopResultBuilder::new(broker, job, memory);
-    let mut target = DurabilityTarget::nothing(broker);
+    let mut target = ResponseDurabilityRequirement::nothing(broker);
     let (mut served, mut otherwise) = (Vec::new(), PopAttemptOutcome::More);
     for _ in 0..MAX_EXAMINED {
         if collector.is_full() {
@@ -118,7 +125,7 @@ fn scan(
         ..
     }: LiteClientKey<'_>,
 ) {
-    if !broker.lite.begin_scan(parent_topic, group) {
+    if !broker.lite_subscriptions.begin_scan(parent_topic, group) {
         return;
     }
     for (queue, info) in broker.store.light_queue_pages(parent_topic).flatten() {
@@ -140,11 +147,11 @@ fn pop_queue(
     let (broker, group) = (collector.broker, &*collector.request.group);
     let committed = broker.metadata.offsets.query(group, queue, 0);
     if committed.unwrap_or(0) >= broker.store.max_offset(queue, 0)
-        && broker.leases.find(group, queue).is_none()
+        && broker.pop_leases.find(group, queue).is_none()
     {
         return Ok(None);
     }
-    let topic_leases = broker.leases.open(group, queue);
+    let topic_leases = broker.pop_leases.open(group, queue);
     let mut lease_queues = topic_leases.lock().ok_or(PopAttemptOutcome::More)?;
     let (reset, committed) = broker.metadata.offsets.position(group, queue, 0);
     let committed = committed.unwrap_or(0);
@@ -158,16 +165,16 @@ fn pop_queue(
         leases.skip_to(committed);
     }
     let pop = SingleQueuePopContext {
-        collector,
+        result_builder: collector,
         topic_leases: &topic_leases,
         stored_topic: queue,
         queue: QUEUE,
-        lease_topic,
-        may_block,
+        lease_record_topic: lease_topic,
+        allows_blocking_reads: may_block,
     };
     let leased = pop.run(lease_queues);
     if !matches!(leased, Ok(Some(_))) {
-        broker.leases.remove_if_idle(&topic_leases);
+        broker.pop_leases.remove_if_idle(&topic_leases);
     }
     leased
 }

@@ -8,8 +8,8 @@ use std::collections::BinaryHeap;
 
 use broker_core::BrokerState;
 use protocol::body::LiteLagInfo;
-use protocol::lite::{LiteGroupAttributes, parse_queue_name};
-use store::{LightQueueInfo, ReadError};
+use protocol::lite::{LiteConsumerGroupAttributes, parse_queue_name};
+use store::{LightQueueOffsetSummary, ReadError};
 
 /// Least length of the two rankings in which the oldest message is looked for.
 const MIN_RANKED: usize = 8;
@@ -19,15 +19,15 @@ const MIN_RANKED: usize = 8;
 pub(crate) struct LiteConsumerGroupLag {
     pub(crate) parent_topic: String,
     /// All such messages.
-    pub(crate) messages: i64,
+    pub(crate) unacked_message_count: i64,
     /// Those of them that are on lease.
-    pub(crate) in_flight: i64,
+    pub(crate) in_flight_message_count: i64,
     /// The lite topics with the most of them, in descending order.
-    pub(crate) top_by_count: Vec<LiteLagInfo>,
+    pub(crate) top_lite_topics_by_count: Vec<LiteLagInfo>,
     /// The lite topics with the oldest of them, beginning with the oldest. Reading a message of
     /// every lite topic would take too long, so these are chosen among the largest and among those
     /// that have been idle longest.
-    pub(crate) top_by_age: Vec<LiteLagInfo>,
+    pub(crate) top_lite_topics_by_age: Vec<LiteLagInfo>,
     /// Set if the time of a message could not be read. The counts are right all the same.
     pub(crate) failed_read: Option<ReadError>,
 }
@@ -37,7 +37,7 @@ impl LiteConsumerGroupLag {
     /// rows, if so many lite topics have lag. Reads up to twice as many messages, so it may block.
     pub(crate) fn of(broker: &BrokerState, group: &str, ranked: usize) -> Option<Self> {
         let settings = broker.metadata.groups.find(group)?;
-        let attributes = LiteGroupAttributes::of(&settings.attributes)?;
+        let attributes = LiteConsumerGroupAttributes::of(&settings.attributes)?;
         let mut lag = Self {
             parent_topic: attributes.parent_topic.to_owned(),
             ..Self::default()
@@ -54,8 +54,8 @@ impl LiteConsumerGroupLag {
                 continue;
             };
             let count = info.max_offset - first;
-            lag.messages += count;
-            lag.in_flight += in_flight(broker, group, &queue).min(count);
+            lag.unacked_message_count += count;
+            lag.in_flight_message_count += in_flight(broker, group, &queue).min(count);
             let row = (queue, first, count);
             keep_smallest(&mut largest, ranked, Reverse(count), &row);
             keep_smallest(&mut idlest, ranked, info.last_store_timestamp, &row);
@@ -73,14 +73,15 @@ impl LiteConsumerGroupLag {
             }
         };
         let largest = largest.into_sorted_vec().into_iter();
-        lag.top_by_count = largest.map(|(_, row)| describe(row)).collect();
-        lag.top_by_age = idlest.into_iter().map(|(_, row)| describe(row)).collect();
-        lag.top_by_age.extend_from_slice(&lag.top_by_count);
-        lag.top_by_age
+        lag.top_lite_topics_by_count = largest.map(|(_, row)| describe(row)).collect();
+        lag.top_lite_topics_by_age = idlest.into_iter().map(|(_, row)| describe(row)).collect();
+        lag.top_lite_topics_by_age
+            .extend_from_slice(&lag.top_lite_topics_by_count);
+        lag.top_lite_topics_by_age
             .retain(|row| row.earliest_unconsumed_timestamp > 0);
-        lag.top_by_age
+        lag.top_lite_topics_by_age
             .sort_by_cached_key(|row| (row.earliest_unconsumed_timestamp, row.lite_topic.clone()));
-        lag.top_by_age.dedup();
+        lag.top_lite_topics_by_age.dedup();
         Some(lag)
     }
 
@@ -89,9 +90,13 @@ impl LiteConsumerGroupLag {
         self.failed_read.take().map_or(Ok(self), Err)
     }
 
-    /// The store time of the first message in [`Self::top_by_age`], in ms since 1970.
+    /// The store time of the first message in [`Self::top_lite_topics_by_age`], in ms since 1970.
     pub(crate) fn earliest_ms(&self) -> Option<i64> {
-        Some(self.top_by_age.first()?.earliest_unconsumed_timestamp)
+        Some(
+            self.top_lite_topics_by_age
+                .first()?
+                .earliest_unconsumed_timestamp,
+        )
     }
 
     /// The age of that message in ms; 0 if there is none.
@@ -109,7 +114,7 @@ pub(crate) fn is_parent_of(broker: &BrokerState, group: &str, topic: &str) -> bo
 pub(crate) fn bound_parent(broker: &BrokerState, group: &str) -> Option<String> {
     let settings = broker.metadata.groups.find(group)?;
     Some(
-        LiteGroupAttributes::of(&settings.attributes)?
+        LiteConsumerGroupAttributes::of(&settings.attributes)?
             .parent_topic
             .to_owned(),
     )
@@ -124,12 +129,12 @@ pub(crate) fn unclaimed_messages(broker: &BrokerState, parent: &str) -> i64 {
         .filter_map(|group| {
             Some((
                 &group.group_name,
-                LiteGroupAttributes::of(&group.attributes)?,
+                LiteConsumerGroupAttributes::of(&group.attributes)?,
             ))
         })
         .filter(|(_, attributes)| attributes.parent_topic == parent)
         .collect();
-    let is_unclaimed = |(queue, info): &(String, LightQueueInfo)| {
+    let is_unclaimed = |(queue, info): &(String, LightQueueOffsetSummary)| {
         bound.iter().all(|(group, attributes)| {
             first_unacknowledged(broker, group, attributes, queue, *info).is_none()
         })
@@ -146,15 +151,17 @@ pub(crate) fn unclaimed_messages(broker: &BrokerState, parent: &str) -> i64 {
 pub(crate) fn first_unacknowledged(
     broker: &BrokerState,
     group: &str,
-    attributes: &LiteGroupAttributes<'_>,
+    attributes: &LiteConsumerGroupAttributes<'_>,
     queue: &str,
-    info: LightQueueInfo,
+    info: LightQueueOffsetSummary,
 ) -> Option<i64> {
     let committed = broker.metadata.offsets.query(group, queue, 0);
     let (parent, name) = parse_queue_name(queue)?;
     let counts = committed.is_some()
         || attributes.is_wildcard
-        || broker.lite.has_subscriber(parent, group, name);
+        || broker
+            .lite_subscriptions
+            .has_subscriber(parent, group, name);
     counts.then(|| {
         committed
             .unwrap_or(0)
@@ -164,7 +171,7 @@ pub(crate) fn first_unacknowledged(
 }
 
 fn in_flight(broker: &BrokerState, group: &str, queue: &str) -> i64 {
-    let leased = broker.leases.find(group, queue).and_then(|leases| {
+    let leased = broker.pop_leases.find(group, queue).and_then(|leases| {
         let lease_queues = leases.lock()?;
         Some(
             lease_queues

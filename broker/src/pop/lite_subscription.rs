@@ -15,7 +15,7 @@ use protocol::lite::{
 use protocol::{RemotingCommand, request_code, response_code};
 use store::BoundaryType;
 
-use super::consume_request::ConsumePermissionCheck;
+use super::consume_request::ConsumeAuthorizationRequest;
 use super::leases;
 use super::pop_request;
 use crate::authorization::Principal;
@@ -50,7 +50,7 @@ pub(crate) fn change_subscriptions(
         client_id: &change.client_id,
     };
     let code = request_code::LITE_SUBSCRIPTION_CTL;
-    let request = principal.authorize(ConsumePermissionCheck::new(
+    let request = principal.authorize(ConsumeAuthorizationRequest::new(
         code,
         key.group,
         key.parent_topic,
@@ -77,11 +77,11 @@ pub(crate) fn change_subscriptions(
         }
         rules = LiteSubscriptionRules {
             is_exclusive: attributes.is_exclusive,
-            client_quota: attributes.client_quota,
+            client_quota: attributes.max_lite_topics_per_client,
             broker_quota: usize::try_from(config.max_lite_subscription_count).unwrap_or(0),
         };
     } else if broker
-        .lite
+        .lite_subscriptions
         .client(key.parent_topic, key.group, key.client_id)
         .is_none()
     {
@@ -95,13 +95,14 @@ pub(crate) fn change_subscriptions(
         let owner = parent.as_ref().and_then(|p| p.order_queues()?.owner(name));
         owner.is_none_or(|(group, _)| group == broker.node.name())
     };
-    let outcome = (broker.lite).change(key, action, names, rules, is_owner, connection)?;
+    let outcome =
+        (broker.lite_subscriptions).change(key, action, names, rules, is_owner, connection)?;
     let attributes = attributes.ok();
     // The subscription has changed, so a failed read must not skip the steps below.
     let mut sought = Ok(());
     match action {
         PartialAdd => {
-            if attributes.is_some_and(|group| group.resets_on_takeover) {
+            if attributes.is_some_and(|group| group.resets_offset_on_takeover) {
                 for eviction in &outcome.evictions {
                     sought = sought.and(seek(broker, key, &eviction.lite_topic, FROM_FIRST));
                 }
@@ -112,14 +113,16 @@ pub(crate) fn change_subscriptions(
                 }
             }
         }
-        PartialRemove if attributes.is_some_and(|group| group.resets_on_unsubscribe) => {
+        PartialRemove if attributes.is_some_and(|group| group.resets_offset_on_unsubscribe) => {
             for name in &outcome.unsubscribed_topics {
                 sought = sought.and(seek(broker, key, name, FROM_FIRST));
             }
         }
         PartialRemove | CompleteAdd | CompleteRemove => {}
     }
-    broker.lite.resume(key, &broker.suspended_polls);
+    broker
+        .lite_subscriptions
+        .resume(key, &broker.suspended_polls);
     for eviction in outcome.evictions {
         notify_unsubscribe(broker, key.group, eviction);
     }

@@ -30,24 +30,24 @@ use broker_core::pop::queue::{
     MAX_BATCH, OrderedPopBatchInfo, OrderedPopDecision, PopBatchId, PopLeaseChange, QueuePopLeases,
 };
 use broker_core::pop::record::PopLeaseRecordWriter;
-use broker_core::pop::{PopQueueId, PopTopicKind, TopicPopLeases, TopicPopLeasesInner};
+use broker_core::pop::{PopQueueId, PopSourceTopicKind, TopicPopLeases, TopicPopLeasesInner};
 use broker_core::quota::{QuotaLimiter, RequestQuotas};
 use bytes::BytesMut;
 use memory::{LongPollMemoryReservation, MemoryReservation, SMALL_BYTES};
 use protocol::message::records;
 use smallvec::SmallVec;
 use store::{
-    AppendResult, ConsumeQueue, DiskReservePriority, GetMessageRequest, GetMessageResult,
+    AppendPriorityOnFullDisk, AppendResult, ConsumeQueue, GetMessageRequest, GetMessageResult,
     GetMessageStatus, NonBlockingGetOutcome, PutError, PutMessage, TagsCode,
 };
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use self::leases::InvisibleTime;
+use self::leases::InvisibleTimeChange;
 pub(crate) use self::lite::LitePopClient;
-use self::lite::WakeNextLitePopOnDrop;
+use self::lite::WakeNextLitePopWaiterOnDrop;
 use self::single_queue::SingleQueuePopContext;
-use crate::append::group_commit::DurabilityTarget;
+use crate::append::group_commit::ResponseDurabilityRequirement;
 use crate::append::inner::{append, own_topic, queue_of};
 use crate::send::put::busy;
 
@@ -77,7 +77,7 @@ pub(crate) struct ValidatedPopRequest {
     /// Counts the filter in the memory budget.
     pub(crate) filter_memory: LongPollMemoryReservation,
     /// Where a group begins that is new: at the last message, or at the first.
-    pub(crate) starts_from_last: bool,
+    pub(crate) new_group_starts_from_last: bool,
     /// Set if the group consumes in order. The text identifies this attempt of the consumer, and
     /// may be empty.
     pub(crate) order_attempt_id: Option<Box<str>>,
@@ -86,7 +86,7 @@ pub(crate) struct ValidatedPopRequest {
     /// The quota of the consumer's user.
     pub(crate) user_quota: Option<Arc<QuotaLimiter>>,
     /// Set if the messages come from the lite topics of `topic`.
-    pub(crate) lite: Option<LitePopClient>,
+    pub(crate) lite_client: Option<LitePopClient>,
 }
 
 impl ValidatedPopRequest {
@@ -106,27 +106,29 @@ pub(crate) struct PopResult {
     /// Their part of the memory budget, unless they are small. It must go with the response.
     pub(crate) memory: Option<MemoryReservation>,
     /// The response waits until the leases are in the log.
-    pub(crate) target: DurabilityTarget,
+    pub(crate) durability: ResponseDurabilityRequirement,
 }
 
 /// The messages from one queue.
 #[derive(Debug)]
 pub(crate) struct PoppedQueueBatch {
     /// The name of the queue, if it is that of a lite topic.
-    pub(crate) lite_queue: Option<Box<str>>,
+    pub(crate) lite_topic_queue_name: Option<Box<str>>,
     pub(crate) queue: PopQueueId,
     pub(crate) batch: PopBatchId,
     pub(crate) offsets: Vec<i64>,
     /// In an ordered queue: how many times each message was handed out before.
     pub(crate) reconsume_times: Box<[u16]>,
     /// Place of the records in [`Popped::records`].
-    pub(crate) record_range: Range<usize>,
+    pub(crate) record_byte_range: Range<usize>,
 }
 
 impl PoppedQueueBatch {
     /// The topic under which the table of leases has this batch.
     pub(crate) fn leased_topic<'a>(&'a self, job: &'a ValidatedPopRequest) -> &'a str {
-        self.lite_queue.as_deref().unwrap_or(job.topic.name())
+        self.lite_topic_queue_name
+            .as_deref()
+            .unwrap_or(job.topic.name())
     }
 }
 
@@ -162,7 +164,8 @@ pub(crate) async fn pop(
     is_there: impl Fn() -> bool,
 ) -> Result<PopResult, EmptyPopReason> {
     let mut is_last = false;
-    let _ready_list = (job.lite.as_ref()).map(|lite| WakeNextLitePopOnDrop(broker, lite.key(job)));
+    let _ready_list =
+        (job.lite_client.as_ref()).map(|lite| WakeNextLitePopWaiterOnDrop(broker, lite.key(job)));
     let search_until = deadline.max(Instant::now() + MIN_SEARCH_TIME);
     quotas::wait_for_pop(broker, job.quotas(), search_until).await?;
     let mut waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
@@ -171,7 +174,7 @@ pub(crate) async fn pop(
         if !broker.node.is_master() {
             return Err(EmptyPopReason::Nothing);
         }
-        let known = tokio::time::timeout_at(search_until, broker.leases.wait_loaded()).await;
+        let known = tokio::time::timeout_at(search_until, broker.pop_leases.wait_loaded()).await;
         if known.is_err() || !is_there() {
             return Err(EmptyPopReason::Nothing);
         }
@@ -225,8 +228,11 @@ fn register<'a>(
 ) -> Option<SuspendedPopGuard<'a>> {
     broker.suspended_polls.register_pop(SuspendedPopCriteria {
         group: job.group.clone(),
-        topic: match &job.lite {
-            Some(lite) => lite.key(job).waiting_name(lite.is_wildcard).into(),
+        topic: match &job.lite_client {
+            Some(lite) => lite
+                .key(job)
+                .waiting_name(lite.subscribes_all_lite_topics)
+                .into(),
             None => job.topic.name().into(),
         },
         queue_id: job.queue_id,
@@ -266,14 +272,19 @@ pub(crate) fn release_undelivered(
     let after = i64::try_from(UNDELIVERED_RELEASE_DELAY.as_millis()).unwrap_or(0);
     for part in &popped.batches {
         for offset in &part.offsets {
-            let claim = leases::LeasedMessageRef {
+            let claim = leases::PoppedMessageRef {
                 group: &job.group,
                 topic: part.leased_topic(job),
                 queue: part.queue,
                 batch: part.batch,
                 offset: *offset,
             };
-            leases::extend(broker, &claim, InvisibleTime::counted(after), &mut writer);
+            leases::extend(
+                broker,
+                &claim,
+                InvisibleTimeChange::counted(after),
+                &mut writer,
+            );
         }
     }
     if let Err(error) = leases::store(broker, &mut writer) {
@@ -296,7 +307,7 @@ fn attempt_in_memory(
     job: &ValidatedPopRequest,
     memory: &mut Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
-    if !broker.leases.is_loaded() || broker.leases.is_full() {
+    if !broker.pop_leases.is_loaded() || broker.pop_leases.is_full() {
         return PopAttemptOutcome::Nothing;
     }
     let lease_topic = broker.metadata.topics.get(LEASE_TOPIC);
@@ -304,32 +315,34 @@ fn attempt_in_memory(
     else {
         // It is created there, and a new group is logged before its leases.
         let id = job.queue_id.unwrap_or(0);
-        let topic_kind = PopTopicKind::Topic;
+        let topic_kind = PopSourceTopicKind::Topic;
         return PopAttemptOutcome::Disk(PopQueueId { topic_kind, id });
     };
-    if let Some(consumer) = &job.lite {
+    if let Some(consumer) = &job.lite_client {
         return lite::attempt(broker, (job, consumer), &lease_topic, memory, false);
     }
-    let topic_leases = broker.leases.open(&job.group, job.topic.name());
+    let topic_leases = broker.pop_leases.open(&job.group, job.topic.name());
     let Some(mut lease_queues) = topic_leases.lock() else {
         return PopAttemptOutcome::Nothing;
     };
     lease_queues.last_pop_at = Some(broker.node.clock.monotonic());
     let mut collector = PopResultBuilder::new(broker, job, memory);
     // Each decision has its own bits, so that none follows from another.
-    let random = broker.leases.next_random();
+    let random = broker.pop_leases.next_random();
     let [for_queue, for_retries, for_priority] = [0, 16, 32].map(|shift| (random >> shift) as u16);
     let highest_first = job.queue_id.is_none() && reads_by_priority(broker, job, for_priority);
     let retries_first = !highest_first && for_retries.is_multiple_of(RETRIES_FIRST);
     'sources: for (topic_kind, topic) in sources(broker, job, retries_first) {
         let queues = topic.config.read_queue_nums.max(0);
-        let only = job.queue_id.filter(|_| topic_kind == PopTopicKind::Topic);
+        let only = job
+            .queue_id
+            .filter(|_| topic_kind == PopSourceTopicKind::Topic);
         let first = only.unwrap_or(for_queue.into());
         for at in 0..only.map_or(queues, |_| 1.min(queues)) {
             if collector.is_full() {
                 break 'sources;
             }
-            let id = if highest_first && topic_kind == PopTopicKind::Topic {
+            let id = if highest_first && topic_kind == PopSourceTopicKind::Topic {
                 if broker.node.config().priority_order_asc {
                     queues - 1 - at
                 } else {
@@ -339,8 +352,8 @@ fn attempt_in_memory(
                 (first + at) % queues
             };
             let queue_id = PopQueueId { topic_kind, id };
-            if lease_queues.being_read.contains(&queue_id) {
-                lease_queues.needs_wakeup = true;
+            if lease_queues.queues_being_read.contains(&queue_id) {
+                lease_queues.needs_consumer_wakeup = true;
                 continue;
             }
             let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
@@ -375,15 +388,15 @@ fn sources(
     broker: &BrokerState,
     job: &ValidatedPopRequest,
     retries_first: bool,
-) -> SmallVec<[(PopTopicKind, Arc<Topic>); 3]> {
+) -> SmallVec<[(PopSourceTopicKind, Arc<Topic>); 3]> {
     let topics = broker.metadata.topics.table();
     let mut found = SmallVec::new();
     // The topic may have been deleted or created again while the pop was waiting.
     let Some(topic) = topics.get(job.topic.name()) else {
         return found;
     };
-    found.push((PopTopicKind::Topic, Arc::clone(topic)));
-    for source in [PopTopicKind::Retry, PopTopicKind::RetryV2] {
+    found.push((PopSourceTopicKind::Topic, Arc::clone(topic)));
+    for source in [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2] {
         if let Some(topic) = topics.get(&source.topic(&job.group, job.topic.name()))
             && broker
                 .metadata
@@ -410,8 +423,8 @@ impl Drop for PopQueueReadGuard<'_> {
         let Some(mut lease_queues) = self.topic_leases.lock() else {
             return;
         };
-        lease_queues.being_read.remove(&self.queue);
-        if std::mem::take(&mut lease_queues.needs_wakeup) {
+        lease_queues.queues_being_read.remove(&self.queue);
+        if std::mem::take(&mut lease_queues.needs_consumer_wakeup) {
             drop(lease_queues);
             let TopicPopLeases { topic, group, .. } = self.topic_leases;
             self.broker.suspended_polls.wake_pop(topic, group);
@@ -436,8 +449,8 @@ fn attempt_with_disk(
         Ok(topic) => topic,
         Err(error) => return PopAttemptOutcome::Refused(leases::refusal(&error)),
     };
-    if let Some(consumer) = &job.lite {
-        if !broker.leases.is_loaded() {
+    if let Some(consumer) = &job.lite_client {
+        if !broker.pop_leases.is_loaded() {
             return PopAttemptOutcome::More;
         }
         return lite::attempt(broker, (job, consumer), &lease_topic, memory, true);
@@ -452,9 +465,9 @@ fn attempt_with_disk(
     let offsets = &broker.metadata.offsets;
     let is_first_pop = offsets.query(&job.group, &name, queue_id.id).is_none();
     let first = is_first_pop.then(|| first_offset(broker, job, queue_id, queue));
-    let topic_leases = broker.leases.open(&job.group, job.topic.name());
+    let topic_leases = broker.pop_leases.open(&job.group, job.topic.name());
     let mut collector = PopResultBuilder::new(broker, job, memory);
-    let mut target = DurabilityTarget::nothing(broker);
+    let mut target = ResponseDurabilityRequirement::nothing(broker);
     let Some(mut lease_queues) = topic_leases.lock() else {
         return PopAttemptOutcome::Nothing;
     };
@@ -469,7 +482,7 @@ fn attempt_with_disk(
         offsets.commit(&job.group, &name, queue_id.id, first);
     }
     let leases = collector.position(&mut lease_queues, queue_id, &topic, queue);
-    if leases.is_none() || !lease_queues.being_read.insert(queue_id) {
+    if leases.is_none() || !lease_queues.queues_being_read.insert(queue_id) {
         return PopAttemptOutcome::More;
     }
     // `run` releases the lock before this guard takes it.
@@ -479,12 +492,12 @@ fn attempt_with_disk(
         queue: queue_id,
     };
     let pop = SingleQueuePopContext {
-        collector: &mut collector,
+        result_builder: &mut collector,
         topic_leases: &topic_leases,
         stored_topic: &name,
         queue: queue_id,
-        lease_topic: &lease_topic,
-        may_block: true,
+        lease_record_topic: &lease_topic,
+        allows_blocking_reads: true,
     };
     target.end_phy_offset = match pop.run(lease_queues) {
         Ok(Some(end)) => end,
@@ -503,7 +516,7 @@ fn first_offset(
     queue: &ConsumeQueue,
 ) -> i64 {
     let (min, max) = (queue.min_offset(), queue.max_offset());
-    if min >= max || id.topic_kind != PopTopicKind::Topic || !job.starts_from_last {
+    if min >= max || id.topic_kind != PopSourceTopicKind::Topic || !job.new_group_starts_from_last {
         return min.min(max);
     }
     // If the queue is young, the consumer was probably started before its first message.
@@ -526,14 +539,14 @@ struct PopResultBuilder<'a> {
     max_bytes: usize,
     memory: &'a mut Option<MemoryReservation>,
     /// The bytes for which the budget had no room.
-    denied_bytes: Option<usize>,
+    memory_denied_bytes: Option<usize>,
     batches: SmallVec<[PoppedQueueBatch; 4]>,
-    changes: SmallVec<[(PopQueueId, PopLeaseChange); 4]>,
+    lease_changes: SmallVec<[(PopQueueId, PopLeaseChange); 4]>,
     writer: PopLeaseRecordWriter,
     message_count: usize,
     rest_num: i64,
     /// A queue has messages that were not looked at.
-    has_more: bool,
+    has_unscanned_messages: bool,
 }
 
 impl<'a> PopResultBuilder<'a> {
@@ -554,20 +567,20 @@ impl<'a> PopResultBuilder<'a> {
                 MAX_BYTES
             },
             memory,
-            denied_bytes: None,
+            memory_denied_bytes: None,
             batches: SmallVec::new(),
-            changes: SmallVec::new(),
+            lease_changes: SmallVec::new(),
             writer: PopLeaseRecordWriter::default(),
             message_count: 0,
             rest_num: 0,
-            has_more: false,
+            has_unscanned_messages: false,
         }
     }
 
     fn is_full(&self) -> bool {
         self.message_count >= self.request.max_count.min(MAX_BATCH)
             || self.records.len() >= self.max_bytes
-            || self.denied_bytes.is_some()
+            || self.memory_denied_bytes.is_some()
     }
 
     /// Counts so many bytes of records in the memory budget. Returns false if it has no room.
@@ -601,7 +614,7 @@ impl<'a> PopResultBuilder<'a> {
             max_bytes: self.max_bytes.saturating_sub(self.records.len()),
             // As in upstream, retries are filtered by tags but not by SQL92.
             filter: match &self.request.filter {
-                SubscriptionFilter::Sql(_) if id.topic_kind != PopTopicKind::Topic => {
+                SubscriptionFilter::Sql(_) if id.topic_kind != PopSourceTopicKind::Topic => {
                     store::MessageFilter::All
                 }
                 filter => filter.as_filter(),
@@ -631,8 +644,8 @@ impl<'a> PopResultBuilder<'a> {
                 next,
             );
         }
-        let needs_disk = self.request.starts_from_last
-            && id.topic_kind == PopTopicKind::Topic
+        let needs_disk = self.request.new_group_starts_from_last
+            && id.topic_kind == PopSourceTopicKind::Topic
             && queue.max_offset() > 0;
         if committed.is_none() && !needs_disk {
             let first = first_offset(self.broker, self.request, id, queue);
@@ -649,7 +662,7 @@ impl<'a> PopResultBuilder<'a> {
         }
         if self.request.order_attempt_id.is_none() && leases.is_ordered() {
             leases.forget_order();
-            self.broker.leases.signal().wake();
+            self.broker.pop_leases.signal().wake();
         }
         Some(leases)
     }
@@ -688,7 +701,8 @@ impl<'a> PopResultBuilder<'a> {
                 false
             }
             NonBlockingGetOutcome::Done(_) if !self.reserve(self.records.len()) => {
-                (self.denied_bytes, self.has_more) = (Some(self.records.len()), true);
+                (self.memory_denied_bytes, self.has_unscanned_messages) =
+                    (Some(self.records.len()), true);
                 self.records.truncate(start);
                 true
             }
@@ -733,7 +747,7 @@ impl<'a> PopResultBuilder<'a> {
         };
         if offsets.is_empty() {
             leases.advance(next);
-            self.has_more |= rest > 0;
+            self.has_unscanned_messages |= rest > 0;
             leases::commit(
                 self.broker,
                 &self.request.group,
@@ -753,15 +767,15 @@ impl<'a> PopResultBuilder<'a> {
         self.message_count += offsets.len();
         if let PopLeaseChange::Leased { id: batch, .. } = &change {
             self.batches.push(PoppedQueueBatch {
-                lite_queue: None,
+                lite_topic_queue_name: None,
                 queue: id,
                 batch: *batch,
                 offsets,
                 reconsume_times: Box::default(),
-                record_range: start..self.records.len(),
+                record_byte_range: start..self.records.len(),
             });
         }
-        self.changes.push((id, change));
+        self.lease_changes.push((id, change));
     }
 
     /// Stores the leases, and then they count.
@@ -772,7 +786,7 @@ impl<'a> PopResultBuilder<'a> {
         topic: &Topic,
     ) -> PopAttemptOutcome {
         let broker = self.broker;
-        let ack_epoch = broker.acks.epoch();
+        let ack_epoch = broker.pending_send_acks.epoch();
         let mut end_phy_offset = 0;
         if !self.writer.is_empty() {
             match append_leases(broker, topic, self.writer.body()) {
@@ -781,9 +795,9 @@ impl<'a> PopResultBuilder<'a> {
             }
         }
         if self.batches.is_empty() {
-            return if let Some(bytes) = self.denied_bytes {
+            return if let Some(bytes) = self.memory_denied_bytes {
                 PopAttemptOutcome::Memory(bytes)
-            } else if self.has_more {
+            } else if self.has_unscanned_messages {
                 PopAttemptOutcome::More
             } else {
                 PopAttemptOutcome::Nothing
@@ -791,24 +805,24 @@ impl<'a> PopResultBuilder<'a> {
         }
         let offsets = &broker.metadata.offsets;
         let TopicPopLeases { group, topic, .. } = topic_leases;
-        for (id, change) in self.changes.drain(..) {
+        for (id, change) in self.lease_changes.drain(..) {
             if let Some(leases) = lease_queues.queues.get_mut(&id) {
                 leases.apply(&change);
                 let stored = id.topic_kind.topic(group, topic);
                 offsets.commit_pull_offset(group, &stored, id.id, leases.next_pop_offset());
             }
         }
-        broker.leases.schedule_expiry(self.until());
-        self.deliver(DurabilityTarget {
-            level: SendAckLevel::Confirmed,
+        broker.pop_leases.schedule_expiry(self.until());
+        self.deliver(ResponseDurabilityRequirement {
+            ack_level: SendAckLevel::Confirmed,
             end_phy_offset,
-            ack_epoch,
+            pending_ack_table_epoch: ack_epoch,
         })
     }
 
     /// Adds the leased messages to statistics and quotas, and wakes a pop for those that are left.
     #[inline]
-    fn deliver(self, target: DurabilityTarget) -> PopAttemptOutcome {
+    fn deliver(self, target: ResponseDurabilityRequirement) -> PopAttemptOutcome {
         let (broker, node, job) = (self.broker, &self.broker.node, self.request);
         let (count, bytes) = (self.message_count as u64, self.records.len() as u64);
         let of_group = job.topic.group_stats(&node.stats, &job.group);
@@ -818,9 +832,11 @@ impl<'a> PopResultBuilder<'a> {
         // Several ordered queues can become free at once, with one wake-up for all of them.
         let may_leave_queues = job.order_attempt_id.is_some() && job.queue_id.is_none();
         let polls = &broker.suspended_polls;
-        if let Some(consumer) = &job.lite {
-            broker.lite.wake_if_ready(consumer.key(job), polls);
-        } else if self.rest_num > 0 || self.has_more || may_leave_queues {
+        if let Some(consumer) = &job.lite_client {
+            broker
+                .lite_subscriptions
+                .wake_if_ready(consumer.key(job), polls);
+        } else if self.rest_num > 0 || self.has_unscanned_messages || may_leave_queues {
             polls.wake_pop(job.topic.name(), &job.group);
         }
         PopAttemptOutcome::Popped(Box::new(PopResult {
@@ -829,7 +845,7 @@ impl<'a> PopResultBuilder<'a> {
             batches: self.batches,
             records: self.records,
             memory: self.memory.take(),
-            target,
+            durability: target,
         }))
     }
 }
@@ -856,20 +872,24 @@ fn append_leases(
         unique_key: "",
         keys: "",
     };
-    append(&broker.store, DiskReservePriority::Essential, &[message])
+    append(
+        &broker.store,
+        AppendPriorityOnFullDisk::Essential,
+        &[message],
+    )
 }
 
 /// Whether the group would find a message now. In an ordered queue, no other consumer may have
 /// messages.
 fn has_message(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> bool {
-    let known = broker.leases.find(&job.group, job.topic.name());
+    let known = broker.pop_leases.find(&job.group, job.topic.name());
     let lease_queues = known.as_ref().and_then(|topic_leases| topic_leases.lock());
     let now = broker.node.clock.now_ms();
     sources(broker, job, false)
         .into_iter()
         .any(|(topic_kind, topic)| {
             job.queue_id
-                .filter(|_| topic_kind == PopTopicKind::Topic)
+                .filter(|_| topic_kind == PopSourceTopicKind::Topic)
                 .map_or(0..topic.config.read_queue_nums, |id| id..id + 1)
                 .any(|id| {
                     let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
@@ -892,7 +912,7 @@ fn has_message(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> bool {
                         }
                     };
                     next < queue.max_offset()
-                        && (topic_kind != PopTopicKind::Topic
+                        && (topic_kind != PopSourceTopicKind::Topic
                             || may_match(broker, job, queue, next))
                 })
         })
@@ -954,7 +974,7 @@ pub(crate) async fn wait_for_message(
 /// Reads messages without a lease, for PEEK_MESSAGE. Returns them and the number of further ones.
 /// Blocks.
 pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (BytesMut, i64) {
-    let known = broker.leases.find(&job.group, job.topic.name());
+    let known = broker.pop_leases.find(&job.group, job.topic.name());
     let memory = &mut None;
     let mut collector = PopResultBuilder::new(broker, job, memory);
     let name = job.topic.name();
@@ -967,7 +987,7 @@ pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (Byt
             continue;
         };
         let queue_id = PopQueueId {
-            topic_kind: PopTopicKind::Topic,
+            topic_kind: PopSourceTopicKind::Topic,
             id,
         };
         let lease_queues = known.as_ref().and_then(|topic_leases| topic_leases.lock());
@@ -985,8 +1005,8 @@ pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (Byt
             let request = collector.request(name, queue_id, next);
             let result = broker.store.get_message_cold(&request, &mut records);
             collector.records = records;
-            collector.message_count += result.count as usize;
-            after += i64::from(result.count);
+            collector.message_count += result.message_count as usize;
+            after += i64::from(result.message_count);
         }
         collector.rest_num += (queue.max_offset() - after).max(0);
     }

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use broker_core::BrokerState;
 use broker_core::filter::SubscriptionFilter;
 use broker_core::metadata::topic::{MAX_RETRY_TOPIC_BYTES, Topic, perm};
-use broker_core::pop::PopTopicKind;
+use broker_core::pop::PopSourceTopicKind;
 use broker_core::pop::handle::{ORDERED, ReceiptHandle};
 use broker_core::pop::queue::MAX_BATCH;
 use broker_core::quota::ConnectionQuotaPermits;
 use config::broker::BrokerConfig;
 use memory::LongPollMemoryReservation;
 use protocol::body::SubscriptionGroupConfig;
-use protocol::lite::{self, LiteGroupAttributes};
+use protocol::lite::{self, LiteConsumerGroupAttributes};
 use protocol::quota::QuotaKind;
 use protocol::response_code;
 
-use super::consume_request::ConsumePermissionCheck;
+use super::consume_request::ConsumeAuthorizationRequest;
 use super::{LitePopClient, PoppedQueueBatch, ValidatedPopRequest};
 use crate::authorization::Authorized;
 use crate::pull::subscription;
@@ -35,14 +35,14 @@ pub(crate) struct PopOptions<'a> {
     pub(crate) max_count: i32,
     pub(crate) invisible_ms: i64,
     /// Type and text of the filter. An empty text matches every message.
-    pub(crate) filter: (&'a str, &'a str),
+    pub(crate) filter_type_and_expression: (&'a str, &'a str),
     /// Set for a pop from the lite topics of this client, which needs an `order_attempt_id`. It has
     /// no filter.
     pub(crate) lite_client_id: Option<&'a str>,
     /// Those of the consumer's connection.
-    pub(crate) quota_slots: &'a ConnectionQuotaPermits,
+    pub(crate) quota_permits: &'a ConnectionQuotaPermits,
     /// The others are as in [`ValidatedPopRequest`].
-    pub(crate) starts_from_last: bool,
+    pub(crate) new_group_starts_from_last: bool,
     pub(crate) order_attempt_id: Option<Box<str>>,
     pub(crate) connection_id: u64,
 }
@@ -50,7 +50,7 @@ pub(crate) struct PopOptions<'a> {
 pub(crate) fn validate(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
-    request: &Authorized<ConsumePermissionCheck<'_>>,
+    request: &Authorized<ConsumeAuthorizationRequest<'_>>,
     options: PopOptions<'_>,
 ) -> Result<ValidatedPopRequest, RequestError> {
     let mut job = job(
@@ -63,23 +63,23 @@ pub(crate) fn validate(
     if let Some(client_id) = options.lite_client_id {
         check_lite_client(&job, client_id)?;
         let settings = broker.metadata.groups.find(&job.group);
-        job.lite = Some(LitePopClient {
+        job.lite_client = Some(LitePopClient {
             client_id: client_id.into(),
-            is_wildcard: lite_attributes(settings.as_deref(), request)?.is_wildcard,
+            subscribes_all_lite_topics: lite_attributes(settings.as_deref(), request)?.is_wildcard,
         });
     } else {
-        set_filter(broker, config, &mut job, options.filter)?;
+        set_filter(broker, config, &mut job, options.filter_type_and_expression)?;
     }
-    job.quotas().admit_connection(options.quota_slots)?;
+    job.quotas().admit_connection(options.quota_permits)?;
     let asked = usize::try_from(options.max_count).unwrap_or(0);
     job.max_count = asked.clamp(1, job.quotas().limit(QuotaKind::MessagesOut));
     job.invisible_ms = options.invisible_ms;
-    job.starts_from_last = options.starts_from_last;
+    job.new_group_starts_from_last = options.new_group_starts_from_last;
     job.connection_id = options.connection_id;
     Ok(job)
 }
 
-/// See [`PopOptions::filter`].
+/// See [`PopOptions::filter_type_and_expression`].
 pub(crate) fn set_filter(
     broker: &BrokerState,
     config: &BrokerConfig,
@@ -99,7 +99,7 @@ pub(crate) fn set_filter(
 pub(crate) fn job(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
-    request: &Authorized<ConsumePermissionCheck<'_>>,
+    request: &Authorized<ConsumeAuthorizationRequest<'_>>,
     queue_id: i32,
     order_attempt_id: Option<Box<str>>,
 ) -> Result<ValidatedPopRequest, RequestError> {
@@ -153,7 +153,7 @@ pub(crate) fn job(
             "the consumer group[{group}] is forbidden for topic[{topic}]"
         )));
     }
-    if PopTopicKind::Retry.topic(group, topic).len() > MAX_RETRY_TOPIC_BYTES {
+    if PopSourceTopicKind::Retry.topic(group, topic).len() > MAX_RETRY_TOPIC_BYTES {
         return Err(RequestError::new(
             response_code::INVALID_PARAMETER,
             format!(
@@ -178,11 +178,11 @@ pub(crate) fn job(
         invisible_ms: 0,
         filter: SubscriptionFilter::All,
         filter_memory: LongPollMemoryReservation::default(),
-        starts_from_last: false,
+        new_group_starts_from_last: false,
         order_attempt_id,
         connection_id: 0,
         user_quota: request.principal().quota().cloned(),
-        lite: None,
+        lite_client: None,
     })
 }
 
@@ -191,7 +191,7 @@ pub(super) fn check_lite_client(
     job: &ValidatedPopRequest,
     client_id: &str,
 ) -> Result<(), RequestError> {
-    let remark = if !job.topic.is_lite {
+    let remark = if !job.topic.is_lite_parent {
         let name = job.topic.name();
         format!("the topic {name} has no lite topics: it needs the attribute message.type=LITE")
     } else if !(1..=MAX_LITE_CLIENT_ID_BYTES).contains(&client_id.len()) {
@@ -205,9 +205,10 @@ pub(super) fn check_lite_client(
 /// The attributes of the request's group, which must be bound to its topic.
 pub(super) fn lite_attributes<'a>(
     settings: Option<&'a SubscriptionGroupConfig>,
-    ConsumePermissionCheck { group, topic, .. }: &ConsumePermissionCheck<'_>,
-) -> Result<LiteGroupAttributes<'a>, RequestError> {
-    let attributes = settings.and_then(|settings| LiteGroupAttributes::of(&settings.attributes));
+    ConsumeAuthorizationRequest { group, topic, .. }: &ConsumeAuthorizationRequest<'_>,
+) -> Result<LiteConsumerGroupAttributes<'a>, RequestError> {
+    let attributes =
+        settings.and_then(|settings| LiteConsumerGroupAttributes::of(&settings.attributes));
     let bound = attributes.filter(|attributes| attributes.parent_topic == *topic);
     bound.ok_or_else(|| {
         RequestError::new(
@@ -257,7 +258,7 @@ pub(crate) fn handle(
         revive_queue_id: revive_queue_id(job),
         queue: part.queue,
         broker_name: broker.node.name().into(),
-        offset,
+        queue_offset: offset,
         lite_topic: None,
     }
 }

@@ -2,7 +2,7 @@
 //! one retry topic to another when a group changes between pulls and pops.
 //!
 //! Messages that were pulled are retried through `%RETRY%<group>`, those that were popped through a
-//! retry topic for each topic ([`PopTopicKind::Retry`]). A consumer that pulls reads only the
+//! retry topic for each topic ([`PopSourceTopicKind::Retry`]). A consumer that pulls reads only the
 //! first, one that pops only the second. Without this, a group that changes would leave messages
 //! behind.
 
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
-use broker_core::pop::{PopQueueId, PopTopicKind, TopicPopLeases};
+use broker_core::pop::{PopQueueId, PopSourceTopicKind, TopicPopLeases};
 use bytes::Bytes;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
@@ -77,7 +77,7 @@ pub(crate) fn pop_retry_topics(broker: &BrokerState, group: &str, topic: &str) -
         let pulling = &name[RETRY_GROUP_TOPIC_PREFIX.len()..];
         metadata.groups.find(pulling).is_some() || metadata.is_retry_topic_of_other(name, group)
     };
-    [PopTopicKind::Retry, PopTopicKind::RetryV2]
+    [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2]
         .iter()
         .map(|source| source.topic(group, topic).into_owned())
         .filter(|name| metadata.topics.get(name).is_some() && !is_shared(name))
@@ -92,7 +92,7 @@ fn claim_pop_retry_topic(
     topic: &str,
 ) -> Result<Arc<Topic>, PutError> {
     let kind = if broker.node.config().enable_retry_topic_v2 {
-        PopTopicKind::RetryV2
+        PopSourceTopicKind::RetryV2
     } else {
         broker.metadata.pop_retry_kind(group, topic)
     };
@@ -156,7 +156,7 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
             .and_then(|lease_queues| lease_queues.last_pop_at);
         asked.is_some_and(|asked| now.saturating_sub(asked) < POP_IDLE_TIMEOUT)
     };
-    for topic_leases in broker.leases.all().iter().filter(|one| pops(one)) {
+    for topic_leases in broker.pop_leases.all().iter().filter(|one| pops(one)) {
         migrate_to_pop(broker, topic_leases);
     }
     // Consumers that popped before this broker became master have to ask first.
@@ -171,14 +171,14 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
         for topic in members.subscriptions().into_keys() {
             let is_popping = || {
                 broker
-                    .leases
+                    .pop_leases
                     .find(&group, &topic)
                     .is_some_and(|one| pops(&one))
             };
             if topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) || is_popping() {
                 continue;
             }
-            for source in [PopTopicKind::Retry, PopTopicKind::RetryV2] {
+            for source in [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2] {
                 let stored = source.topic(&group, &topic);
                 // Java's client of 5.x pulls from this topic itself if its broker assigns queues
                 // (400).
@@ -191,7 +191,12 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
 }
 
 /// Moves what a group has left in its retry topic for pops to the one that it pulls from.
-fn migrate_to_pull(broker: &Arc<BrokerState>, group: &str, topic: &str, topic_kind: PopTopicKind) {
+fn migrate_to_pull(
+    broker: &Arc<BrokerState>,
+    group: &str,
+    topic: &str,
+    topic_kind: PopSourceTopicKind,
+) {
     let stored = topic_kind.topic(group, topic);
     let from = broker.metadata.topics.get(&stored);
     let Some(from) = from.filter(|_| broker.metadata.owns_pop_retry_topic(&stored, group)) else {
@@ -199,7 +204,7 @@ fn migrate_to_pull(broker: &Arc<BrokerState>, group: &str, topic: &str, topic_ki
     };
     let id = PopQueueId { topic_kind, id: 0 };
     let next = || {
-        let topic_leases = broker.leases.find(group, topic)?;
+        let topic_leases = broker.pop_leases.find(group, topic)?;
         let lease_queues = topic_leases.lock()?;
         lease_queues
             .queues
@@ -211,7 +216,7 @@ fn migrate_to_pull(broker: &Arc<BrokerState>, group: &str, topic: &str, topic_ki
         Ok((own_topic(broker, &target)?, topic.to_owned()))
     });
     if let Some(next) = moved
-        && let Some(topic_leases) = broker.leases.find(group, topic)
+        && let Some(topic_leases) = broker.pop_leases.find(group, topic)
         && let Some(mut lease_queues) = topic_leases.lock()
         && let Some(leases) = lease_queues.queues.get_mut(&id)
     {
@@ -293,7 +298,7 @@ fn copy(
     records: &[Bytes],
     target: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
 ) -> Result<(), PutError> {
-    let epoch = broker.acks.epoch();
+    let epoch = broker.pending_send_acks.epoch();
     let mut end = 0;
     for bytes in records {
         let Ok(record) = MessageRecordView::parse(bytes) else {

@@ -11,7 +11,7 @@ use broker_core::metadata::topic::{LEASE_TOPIC, Topic};
 use broker_core::pop::queue::{PopBatchId, PopLeaseChange};
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{PopLeaseTableLoader, PopQueueId, TopicPopLeases, TopicPopLeasesInner};
-use broker_core::service::{NextServiceStep, Service, ServiceSignal};
+use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
 use bytes::Bytes;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::lite;
@@ -19,7 +19,7 @@ use protocol::message::MessageRecordView;
 use store::PutError;
 
 use super::checkpoints;
-use super::leases::{self, InvisibleTime, record_at};
+use super::leases::{self, InvisibleTimeChange, record_at};
 use super::retries::{self, redelivery_topic};
 use crate::append::inner::{BrokerProducedMessage, append_inner, copy_of, of_broker, own_topic};
 
@@ -66,23 +66,23 @@ pub(crate) struct PopReviveService {
 struct PopReviveWorker {
     service: PopReviveService,
     /// When this broker became master, and when the periodic work was last done.
-    master_since: Duration,
+    became_master_at: Duration,
     last_cleanup_at: Duration,
-    progress: PopReviveProgress,
+    progress: ReviveOffsetCommitState,
 }
 
 impl Service for PopReviveWorker {
-    fn signal(&self) -> &Arc<ServiceSignal> {
-        self.service.state.leases.signal()
+    fn signal(&self) -> &Arc<ServiceWakeupSignal> {
+        self.service.state.pop_leases.signal()
     }
 
-    fn step(&mut self) -> NextServiceStep {
+    fn step(&mut self) -> ServiceNextStepSchedule {
         let state = &self.service.state;
         let BrokerState {
             node,
             store,
-            acks,
-            leases,
+            pending_send_acks: acks,
+            pop_leases: leases,
             ..
         } = &**state;
         let clock = &node.clock;
@@ -94,37 +94,39 @@ impl Service for PopReviveWorker {
             let is_complete =
                 state.wait_written(end, acks.epoch()) && store.wait_flushed(end, FLUSH_TIMEOUT);
             if !is_complete || !self.service.read(&mut self.progress) {
-                return NextServiceStep::Retry(RETRY_AFTER);
+                return ServiceNextStepSchedule::Retry(RETRY_AFTER);
             }
         }
         if clock.monotonic().saturating_sub(self.last_cleanup_at) >= HOUSEKEEPING_INTERVAL {
             self.last_cleanup_at = clock.monotonic();
             self.service.housekeep(&mut self.progress);
             checkpoints::finish(state, leases.signal());
-            retries::migrate_retries(state, self.master_since);
+            retries::migrate_retries(state, self.became_master_at);
         }
         let now = clock.now_ms();
         match leases.next_expiry(|| self.service.revive(now)) {
-            i64::MAX => NextServiceStep::After(HOUSEKEEPING_INTERVAL),
+            i64::MAX => ServiceNextStepSchedule::After(HOUSEKEEPING_INTERVAL),
             next => {
                 let rest = u64::try_from(next - now).unwrap_or(0);
-                NextServiceStep::After(Duration::from_millis(rest).min(CLOCK_CHECK_INTERVAL))
+                ServiceNextStepSchedule::After(
+                    Duration::from_millis(rest).min(CLOCK_CHECK_INTERVAL),
+                )
             }
         }
     }
 
     /// Another broker is now responsible for the leases.
     fn finish(&mut self) {
-        self.service.state.leases.invalidate();
+        self.service.state.pop_leases.invalidate();
     }
 }
 
 /// From where the leases must be read.
 #[derive(Default)]
-struct PopReviveProgress {
+struct ReviveOffsetCommitState {
     committed_offset: i64,
     /// The next offset, and the position up to which the log must be safe before it is committed.
-    pending_commit: Option<(i64, u64)>,
+    pending_offset_and_log_end: Option<(i64, u64)>,
 }
 
 /// Messages of one batch whose lease has ended.
@@ -141,23 +143,23 @@ impl PopReviveService {
         let now = self.state.node.clock.monotonic();
         PopReviveWorker {
             service: self,
-            master_since: now,
+            became_master_at: now,
             last_cleanup_at: now,
-            progress: PopReviveProgress::default(),
+            progress: ReviveOffsetCommitState::default(),
         }
     }
 
     fn is_stopped(&self) -> bool {
-        self.state.leases.signal().is_stopped()
+        self.state.pop_leases.signal().is_stopped()
     }
 
     /// Restores the leases from the log. Returns false if that was interrupted, or a read has
     /// failed.
-    fn read(&self, progress: &mut PopReviveProgress) -> bool {
+    fn read(&self, progress: &mut ReviveOffsetCommitState) -> bool {
         let BrokerState {
             store,
             metadata,
-            leases,
+            pop_leases: leases,
             ..
         } = &*self.state;
         let offsets = &metadata.offsets;
@@ -224,15 +226,15 @@ impl PopReviveService {
             leases.truncate(end);
             offsets.advance(group, &stored, id.id, leases.committable_offset());
         }
-        *progress = PopReviveProgress {
+        *progress = ReviveOffsetCommitState {
             committed_offset: begin,
-            pending_commit: None,
+            pending_offset_and_log_end: None,
         };
         let held_until = self.state.node.clock.now_ms() + HOLDER_GRACE_MS;
         let is_read = !self.is_stopped() && leases.replace(reading, generation, held_until);
         if is_read {
             self.state
-                .lite
+                .lite_subscriptions
                 .mark_all_ready(|_| true, &self.state.suspended_polls);
         }
         tracing::debug!(records = next - begin, is_read, "read the leases");
@@ -242,7 +244,7 @@ impl PopReviveService {
     /// Copies the messages whose lease has ended. Returns when the next one ends.
     fn revive(&self, now: i64) -> i64 {
         let mut next = i64::MAX;
-        for topic_leases in self.state.leases.all() {
+        for topic_leases in self.state.pop_leases.all() {
             loop {
                 let Some(mut lease_queues) = topic_leases.lock() else {
                     break;
@@ -263,7 +265,7 @@ impl PopReviveService {
                 let redelivery = ExpiredPopReviver {
                     broker: &self.state,
                     topic_leases: &topic_leases,
-                    retries_in_place: 0,
+                    orderly_reconsume_times: 0,
                 };
                 if let Err(error) = redelivery.run(&ended) {
                     tracing::warn!(
@@ -305,12 +307,12 @@ impl PopReviveService {
 
     /// Commits offsets, forgets groups without leases, and decides from where a new master must
     /// read the leases.
-    fn housekeep(&self, progress: &mut PopReviveProgress) {
+    fn housekeep(&self, progress: &mut ReviveOffsetCommitState) {
         let BrokerState {
             store,
             metadata,
             node,
-            leases,
+            pop_leases: leases,
             ..
         } = &*self.state;
         let safe = store.flushed_offset().min(store.confirm_offset());
@@ -338,7 +340,9 @@ impl PopReviveService {
         }
         let timeout = node.config().lite_subscription_check_timeout_mills;
         let timeout = Duration::from_millis(timeout.unsigned_abs());
-        self.state.lite.remove_clients(|_, idle| idle > timeout);
+        self.state
+            .lite_subscriptions
+            .remove_clients(|_, idle| idle > timeout);
         if batches > MAX_BATCHES && !leases.is_full() {
             tracing::warn!(
                 batches,
@@ -347,20 +351,23 @@ impl PopReviveService {
         }
         leases.set_full(batches > MAX_BATCHES);
         leases.forget_unclaimed(node.clock.now_ms());
-        if let Some((offset, _)) = progress.pending_commit.take_if(|(_, log)| *log <= safe) {
+        if let Some((offset, _)) = progress
+            .pending_offset_and_log_end
+            .take_if(|(_, log)| *log <= safe)
+        {
             metadata.offsets.commit(GROUP, LEASE_TOPIC, 0, offset);
             progress.committed_offset = offset;
         }
         let records = end - progress.committed_offset;
-        if progress.pending_commit.is_some() || records <= 0 {
+        if progress.pending_offset_and_log_end.is_some() || records <= 0 {
             return;
         }
         let many = i64::try_from(batches).unwrap_or(i64::MAX);
         if batches == 0 {
-            progress.pending_commit = Some((end, log));
+            progress.pending_offset_and_log_end = Some((end, log));
         } else if records > SUMMARY_AFTER.max(many.saturating_mul(4)) {
             match self.summarize() {
-                Ok(proposed) => progress.pending_commit = proposed,
+                Ok(proposed) => progress.pending_offset_and_log_end = proposed,
                 Err(error) => tracing::debug!(%error, "the leases are stored again later"),
             }
         }
@@ -369,7 +376,7 @@ impl PopReviveService {
     /// Stores all leases again. Returns the offset of the first record and the end of the last one.
     fn summarize(&self) -> Result<Option<(i64, u64)>, PutError> {
         let mut summary: Option<(i64, u64)> = None;
-        for topic_leases in self.state.leases.all() {
+        for topic_leases in self.state.pop_leases.all() {
             // The lock is held until the last record of this group and topic, so that no change
             // comes in between.
             let Some(lease_queues) = topic_leases.lock() else {
@@ -403,7 +410,7 @@ pub(super) struct ExpiredPopReviver<'a> {
     pub(super) broker: &'a BrokerState,
     pub(super) topic_leases: &'a TopicPopLeases,
     /// How often the messages were retried without leaving their queue, because it is ordered.
-    pub(super) retries_in_place: i32,
+    pub(super) orderly_reconsume_times: i32,
 }
 
 impl ExpiredPopReviver<'_> {
@@ -427,9 +434,9 @@ impl ExpiredPopReviver<'_> {
                 let record = match record {
                     Ok(record) => record,
                     Err(error) => {
-                        let time = InvisibleTime {
-                            ms: READ_RETRY_DELAY_MS,
-                            is_suspended: self.is_suspended(*queue, *batch),
+                        let time = InvisibleTimeChange {
+                            duration_ms: READ_RETRY_DELAY_MS,
+                            keeps_reconsume_times: self.is_suspended(*queue, *batch),
                         };
                         self.postpone(place, time)?;
                         read_result = Err(PutError::from(error));
@@ -470,9 +477,9 @@ impl ExpiredPopReviver<'_> {
     fn postpone(
         &self,
         (queue, batch, offset): (PopQueueId, PopBatchId, i64),
-        time: InvisibleTime,
+        time: InvisibleTimeChange,
     ) -> Result<(), PutError> {
-        let claim = leases::LeasedMessageRef {
+        let claim = leases::PoppedMessageRef {
             group: &self.topic_leases.group,
             topic: &self.topic_leases.topic,
             queue,
@@ -489,7 +496,7 @@ impl ExpiredPopReviver<'_> {
     fn release(&self, places: &[(PopQueueId, PopBatchId, i64)]) -> Result<(), PutError> {
         let mut writer = PopLeaseRecordWriter::default();
         for (queue, batch, offset) in places {
-            let claim = leases::LeasedMessageRef {
+            let claim = leases::PoppedMessageRef {
                 group: &self.topic_leases.group,
                 topic: &self.topic_leases.topic,
                 queue: *queue,
@@ -519,7 +526,7 @@ impl ExpiredPopReviver<'_> {
             .iter()
             .filter_map(|((queue, batch, _), bytes)| {
                 let record = MessageRecordView::parse(bytes).ok()?;
-                let retries = record.reconsume_times.max(self.retries_in_place);
+                let retries = record.reconsume_times.max(self.orderly_reconsume_times);
                 Some(MessageRecordView {
                     // The copy counts one more.
                     reconsume_times: retries
@@ -538,7 +545,7 @@ impl ExpiredPopReviver<'_> {
             })
             .collect::<Result<_, _>>()?;
 
-        let epoch = broker.acks.epoch();
+        let epoch = broker.pending_send_acks.epoch();
         let Some(mut lease_queues) = self.topic_leases.lock() else {
             return Ok(());
         };
@@ -612,7 +619,7 @@ impl ExpiredPopReviver<'_> {
             tracing::error!(%group, %topic, queue = queue.id, offset, %error, "a message that was not acknowledged cannot be copied to a retry topic");
             return self.postpone(
                 (*queue, *batch, *offset),
-                InvisibleTime::counted(NOT_COPIED),
+                InvisibleTimeChange::counted(NOT_COPIED),
             );
         }
         found

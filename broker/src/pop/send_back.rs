@@ -149,7 +149,7 @@ pub(crate) fn send_back(
         properties: &String::from_utf8_lossy(&properties),
         delay_level: delay,
     };
-    let epoch = broker.acks.epoch();
+    let epoch = broker.pending_send_acks.epoch();
     let appended = inner::put_message(broker, &message).map_err(|error| {
         broker.node.stats.put_failed();
         RequestError::system_error(error.to_string())

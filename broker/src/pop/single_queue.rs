@@ -24,20 +24,20 @@ struct PopBatchBuilder {
     /// How many times each was handed out before. Empty unless the batch is a redelivery.
     reconsume_times: Vec<u16>,
     /// Messages on lease that the log no longer has.
-    lost_offsets: Vec<i64>,
+    offsets_missing_from_log: Vec<i64>,
     /// The offset behind the last message that was looked at.
     next_offset: i64,
 }
 
 /// The errors of its functions say how the pop goes on without this batch.
 pub(super) struct SingleQueuePopContext<'a, 'b> {
-    pub(super) collector: &'a mut PopResultBuilder<'b>,
+    pub(super) result_builder: &'a mut PopResultBuilder<'b>,
     pub(super) topic_leases: &'a TopicPopLeases,
     /// The topic under which the store has the queue.
     pub(super) stored_topic: &'a str,
     pub(super) queue: PopQueueId,
-    pub(super) lease_topic: &'a Topic,
-    pub(super) may_block: bool,
+    pub(super) lease_record_topic: &'a Topic,
+    pub(super) allows_blocking_reads: bool,
 }
 
 impl SingleQueuePopContext<'_, '_> {
@@ -49,7 +49,7 @@ impl SingleQueuePopContext<'_, '_> {
         mut self,
         lease_queues: MutexGuard<'_, TopicPopLeasesInner>,
     ) -> Result<Option<u64>, PopAttemptOutcome> {
-        let start = self.collector.records.len();
+        let start = self.result_builder.records.len();
         let (from, decision) = self.decide(lease_queues)?;
         let mut draft = PopBatchBuilder {
             next_offset: from,
@@ -65,7 +65,7 @@ impl SingleQueuePopContext<'_, '_> {
         match lease_queues.queues.get_mut(&self.queue) {
             Some(leases)
                 if leases.next_pop_offset() == from
-                    && self.collector.decide(leases) == decision =>
+                    && self.result_builder.decide(leases) == decision =>
             {
                 self.lease(leases, draft, start)
             }
@@ -75,7 +75,7 @@ impl SingleQueuePopContext<'_, '_> {
     }
 
     fn is_lite(&self) -> bool {
-        self.collector.request.lite.is_some()
+        self.result_builder.request.lite_client.is_some()
     }
 
     fn unreadable(&self) -> PopAttemptOutcome {
@@ -89,8 +89,8 @@ impl SingleQueuePopContext<'_, '_> {
 
     /// Counts the records so far and `additional` bytes in the memory budget.
     fn reserve(&mut self, additional: usize) -> Result<(), PopAttemptOutcome> {
-        let bytes = self.collector.records.len() + additional;
-        if !self.collector.reserve(bytes) {
+        let bytes = self.result_builder.records.len() + additional;
+        if !self.result_builder.reserve(bytes) {
             return Err(PopAttemptOutcome::Memory(bytes));
         }
         Ok(())
@@ -102,19 +102,19 @@ impl SingleQueuePopContext<'_, '_> {
         &self,
         mut lease_queues: MutexGuard<'_, TopicPopLeasesInner>,
     ) -> Result<(i64, OrderedPopDecision), PopAttemptOutcome> {
-        let (broker, now) = (self.collector.broker, self.collector.pop_time);
+        let (broker, now) = (self.result_builder.broker, self.result_builder.pop_time);
         let leases = lease_queues.queues.get_mut(&self.queue);
         let leases = leases.ok_or(PopAttemptOutcome::More)?;
-        let decision = self.collector.decide(leases);
+        let decision = self.result_builder.decide(leases);
         match decision {
             OrderedPopDecision::Next(_) => {}
             OrderedPopDecision::Taken => {
                 // If the clock was set back, the end of a lease must be reported once more.
                 if let Some(until) = leases.watch_expiry(now) {
-                    broker.leases.schedule_expiry(until);
+                    broker.pop_leases.schedule_expiry(until);
                 }
             }
-            OrderedPopDecision::Again(_) if !self.may_block => {
+            OrderedPopDecision::Again(_) if !self.allows_blocking_reads => {
                 return Err(PopAttemptOutcome::Disk(self.queue));
             }
             OrderedPopDecision::Again(_) => {
@@ -129,10 +129,10 @@ impl SingleQueuePopContext<'_, '_> {
                     let dead_letters = ExpiredPopReviver {
                         broker,
                         topic_leases: self.topic_leases,
-                        retries_in_place: max_retries,
+                        orderly_reconsume_times: max_retries,
                     };
                     let moved = dead_letters.run(&exhausted);
-                    broker.leases.signal().wake();
+                    broker.pop_leases.signal().wake();
                     moved.map_err(|error| PopAttemptOutcome::Refused(leases::refusal(&error)))?;
                     return Err(PopAttemptOutcome::More);
                 }
@@ -143,22 +143,22 @@ impl SingleQueuePopContext<'_, '_> {
 
     /// Adds messages that were never handed out, as far as there is room. Adds none if it fails.
     fn read_next(&mut self, draft: &mut PopBatchBuilder) -> Result<(), PopAttemptOutcome> {
-        let (broker, topic, queue) = (self.collector.broker, self.stored_topic, self.queue);
+        let (broker, topic, queue) = (self.result_builder.broker, self.stored_topic, self.queue);
         draft.next_offset = draft
             .next_offset
             .max(broker.store.min_offset(topic, queue.id));
         if draft.next_offset >= broker.store.max_offset(topic, queue.id) {
             return Ok(());
         }
-        if self.may_block {
-            let request = self.collector.request(topic, queue, draft.next_offset);
+        if self.allows_blocking_reads {
+            let request = self.result_builder.request(topic, queue, draft.next_offset);
             let needed = pull::bytes_to_reserve(broker, &request);
             self.reserve(needed.unwrap_or(0))?;
         }
-        let mut request = self.collector.request(topic, queue, draft.next_offset);
+        let mut request = self.result_builder.request(topic, queue, draft.next_offset);
         request.max_count -= draft.offsets.len() as u32;
         let mut found = BytesMut::new();
-        let result = if self.may_block {
+        let result = if self.allows_blocking_reads {
             broker.store.get_message_cold(&request, &mut found)
         } else {
             match broker.store.get_message(&request, &mut found) {
@@ -173,7 +173,7 @@ impl SingleQueuePopContext<'_, '_> {
             draft.offsets.push(leases::offset_in(topic, &record));
         }
         draft.next_offset = draft.next_offset.max(result.next_begin_offset);
-        self.collector.records.unsplit(found);
+        self.result_builder.records.unsplit(found);
         Ok(())
     }
 
@@ -184,23 +184,24 @@ impl SingleQueuePopContext<'_, '_> {
         messages: &[(i64, u16)],
         draft: &mut PopBatchBuilder,
     ) -> Result<(), PopAttemptOutcome> {
-        let (broker, topic) = (self.collector.broker, self.stored_topic);
-        let room = self.collector.request.max_count.min(MAX_BATCH) - self.collector.message_count;
+        let (broker, topic) = (self.result_builder.broker, self.stored_topic);
+        let room = self.result_builder.request.max_count.min(MAX_BATCH)
+            - self.result_builder.message_count;
         for &(offset, repeats) in messages.iter().take(room) {
-            if self.is_lite() && self.collector.is_full() {
+            if self.is_lite() && self.result_builder.is_full() {
                 break;
             }
             let record = leases::record_at(broker, topic, self.queue.id, offset);
             if let Some(record) = record.map_err(|_| self.unreadable())? {
-                self.collector.records.extend_from_slice(&record);
+                self.result_builder.records.extend_from_slice(&record);
                 draft.offsets.push(offset);
                 draft.reconsume_times.push(repeats);
             } else {
-                draft.lost_offsets.push(offset);
+                draft.offsets_missing_from_log.push(offset);
             }
         }
         // Later messages must not pass one that is open and does not fit into this batch.
-        let may_fill = !self.is_lite() && messages.len() < room && !self.collector.is_full();
+        let may_fill = !self.is_lite() && messages.len() < room && !self.result_builder.is_full();
         if may_fill && self.read_next(draft).is_ok() {
             draft.reconsume_times.resize(draft.offsets.len(), 0);
         }
@@ -214,11 +215,11 @@ impl SingleQueuePopContext<'_, '_> {
         draft: PopBatchBuilder,
         start: usize,
     ) -> Result<Option<u64>, PopAttemptOutcome> {
-        let (is_lite, collector, queue) = (self.is_lite(), self.collector, self.queue);
+        let (is_lite, collector, queue) = (self.is_lite(), self.result_builder, self.queue);
         let (broker, job) = (collector.broker, collector.request);
         let TopicPopLeases { group, topic, .. } = self.topic_leases;
         draft
-            .lost_offsets
+            .offsets_missing_from_log
             .iter()
             .for_each(|offset| leases.lose(*offset));
         let order = job
@@ -233,7 +234,9 @@ impl SingleQueuePopContext<'_, '_> {
         let Some(change @ PopLeaseChange::Leased { id, .. }) =
             leases.lease(&draft.offsets, draft.next_offset, times, order)
         else {
-            if draft.next_offset == leases.next_pop_offset() && draft.lost_offsets.is_empty() {
+            if draft.next_offset == leases.next_pop_offset()
+                && draft.offsets_missing_from_log.is_empty()
+            {
                 return Ok(None);
             }
             leases.advance(draft.next_offset);
@@ -246,10 +249,10 @@ impl SingleQueuePopContext<'_, '_> {
         }
         let mut writer = PopLeaseRecordWriter::default();
         writer.push(group, topic, queue, &change);
-        let appended = append_leases(broker, self.lease_topic, writer.body())
+        let appended = append_leases(broker, self.lease_record_topic, writer.body())
             .map_err(|error| PopAttemptOutcome::Refused(leases::refusal(&error)))?;
         leases.apply(&change);
-        broker.leases.schedule_expiry(until);
+        broker.pop_leases.schedule_expiry(until);
         if !is_lite {
             let (offsets, stored) = (&broker.metadata.offsets, self.stored_topic);
             offsets.commit_pull_offset(group, stored, queue.id, draft.next_offset);
@@ -259,12 +262,12 @@ impl SingleQueuePopContext<'_, '_> {
         collector.pop_time = id.pop_time;
         collector.message_count += draft.offsets.len();
         collector.batches.push(PoppedQueueBatch {
-            lite_queue: is_lite.then(|| topic.clone()),
+            lite_topic_queue_name: is_lite.then(|| topic.clone()),
             queue,
             batch: id,
             offsets: draft.offsets,
             reconsume_times: draft.reconsume_times.into(),
-            record_range: start..collector.records.len(),
+            record_byte_range: start..collector.records.len(),
         });
         Ok(Some(appended.end_phy_offset))
     }

@@ -5,7 +5,7 @@
 //! is in [`broker_core::access`].
 
 use broker_core::access::{
-    AclActionSet, AclResource, AclResourceType, RequiredAclPermissions, quoted,
+    AclActionSet, AclResourceType, RequestedAclResource, RequiredAclPermissions, quoted,
 };
 use protocol::body::{
     CreateTopicListRequestBody, DeleteSubscriptionGroupListRequestBody, DeleteTopicListRequestBody,
@@ -21,7 +21,7 @@ use super::consumption::TOPIC_LIST_SEPARATOR;
 use super::handler::RequestError;
 use crate::authorization::{
     AclResources, Authorizer, ClientProtocol, PRINCIPAL_ADDRESS, PRINCIPAL_USER, Principal,
-    UnverifiedCaller, audit, names_of, resource,
+    UnauthenticatedCaller, audit, names_of, resource,
 };
 
 /// Stands for a topic or group that a request should name but does not.
@@ -48,9 +48,9 @@ enum AclResourceSource {
 /// What a request does with the topics and groups that it names.
 #[derive(Clone, Copy)]
 pub(super) struct RequiredPermission {
-    topic: AclActionSet,
-    group: AclActionSet,
-    cluster: AclActionSet,
+    topic_actions: AclActionSet,
+    group_actions: AclActionSet,
+    cluster_actions: AclActionSet,
     resource_source: AclResourceSource,
     /// It need not name any.
     resources_optional: bool,
@@ -68,14 +68,16 @@ pub(super) struct RequiredPermission {
 impl RequiredPermission {
     /// Whether the request is one of administrators or of other brokers.
     pub(super) fn may_use_reserve(&self) -> bool {
-        self.is_administrative() || self.is_inter_broker || self.cluster != AclActionSet::NONE
+        self.is_administrative()
+            || self.is_inter_broker
+            || self.cluster_actions != AclActionSet::NONE
     }
 
     /// Only super users may send it, or accounts with `admin: true`.
     pub(super) const SUPER_USER: Self = Self {
-        topic: AclActionSet::NONE,
-        group: AclActionSet::NONE,
-        cluster: AclActionSet::NONE,
+        topic_actions: AclActionSet::NONE,
+        group_actions: AclActionSet::NONE,
+        cluster_actions: AclActionSet::NONE,
         resource_source: AclResourceSource::Fields,
         resources_optional: false,
         needs_admin: false,
@@ -111,7 +113,7 @@ impl RequiredPermission {
     /// On each topic that it names, one of these.
     pub(super) const fn topic(actions: AclActionSet) -> Self {
         Self {
-            topic: actions,
+            topic_actions: actions,
             ..Self::SUPER_USER
         }
     }
@@ -119,7 +121,7 @@ impl RequiredPermission {
     /// On each consumer group that it names, one of these.
     pub(super) const fn group(actions: AclActionSet) -> Self {
         Self {
-            group: actions,
+            group_actions: actions,
             ..Self::SUPER_USER
         }
     }
@@ -127,7 +129,7 @@ impl RequiredPermission {
     /// The same for topics and groups.
     pub(super) const fn both(actions: AclActionSet) -> Self {
         Self {
-            group: actions,
+            group_actions: actions,
             ..Self::topic(actions)
         }
     }
@@ -135,7 +137,7 @@ impl RequiredPermission {
     /// One of these on the cluster.
     pub(super) const fn cluster(actions: AclActionSet) -> Self {
         Self {
-            cluster: actions,
+            cluster_actions: actions,
             ..Self::SUPER_USER
         }
     }
@@ -189,7 +191,10 @@ impl RequiredPermission {
         let changes = AclActionSet::CREATE
             .or(AclActionSet::UPDATE)
             .or(AclActionSet::DELETE);
-        let all = self.topic.or(self.group).or(self.cluster);
+        let all = self
+            .topic_actions
+            .or(self.group_actions)
+            .or(self.cluster_actions);
         self.needs_admin && !self.is_inter_broker
             || !all.intersects(messages) && all.intersects(changes)
     }
@@ -214,11 +219,18 @@ impl RequiredPermission {
                 resource.actions = AclActionSet::UPDATE;
             }
         }
-        if !self.cluster.is_empty() {
+        if !self.cluster_actions.is_empty() {
             let cluster = authorizer.cluster().into();
-            resources.push(resource(AclResourceType::Cluster, cluster, self.cluster));
+            resources.push(resource(
+                AclResourceType::Cluster,
+                cluster,
+                self.cluster_actions,
+            ));
         }
-        let all = self.topic.or(self.group).or(self.cluster);
+        let all = self
+            .topic_actions
+            .or(self.group_actions)
+            .or(self.cluster_actions);
         RequiredAclPermissions {
             resources,
             needs_admin: self.needs_admin,
@@ -259,21 +271,22 @@ impl RequiredPermission {
                 resources.push(resource(kind, UNNAMED.into(), actions));
             }
         };
-        add(AclResourceType::Topic, self.topic, &mut { topics });
-        add(AclResourceType::Group, self.group, &mut { groups });
+        add(AclResourceType::Topic, self.topic_actions, &mut { topics });
+        add(AclResourceType::Group, self.group_actions, &mut { groups });
         resources
     }
 }
 
 /// Topics and groups in a body.
-pub(super) type RequestBodyAclResources = Result<Vec<AclResource<'static>>, json::JsonError>;
+pub(super) type RequestBodyAclResources =
+    Result<Vec<RequestedAclResource<'static>>, json::JsonError>;
 
-fn topic(needs: &RequiredPermission, name: String) -> AclResource<'static> {
-    resource(AclResourceType::Topic, name.into(), needs.topic)
+fn topic(needs: &RequiredPermission, name: String) -> RequestedAclResource<'static> {
+    resource(AclResourceType::Topic, name.into(), needs.topic_actions)
 }
 
-fn group(needs: &RequiredPermission, name: String) -> AclResource<'static> {
-    resource(AclResourceType::Group, name.into(), needs.group)
+fn group(needs: &RequiredPermission, name: String) -> RequestedAclResource<'static> {
+    resource(AclResourceType::Group, name.into(), needs.group_actions)
 }
 
 pub(super) fn of_lock(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
@@ -340,7 +353,7 @@ pub(super) fn authenticate(
 ) -> Result<Principal, RequestError> {
     let mut signed = RequestSignatureFields::read(&request.header, request.body);
     let user = signed.access_key();
-    let caller = UnverifiedCaller {
+    let caller = UnauthenticatedCaller {
         protocol: ClientProtocol::Remoting,
         address: connection.peer(),
         user: user.as_deref(),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_core::BrokerState;
-use broker_core::access::plain::{PlainAccessConfig, PlainAcl, PlainAclEdit};
+use broker_core::access::plain::{PlainAccessConfig, PlainAclEdit, PlainAclManager};
 use protocol::{RemotingCommand, json, response_code};
 
 use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, body, ok};
@@ -16,7 +16,7 @@ const DELETE_FAILED: i32 = 210;
 const WHITE_LIST_FAILED: i32 = 211;
 
 /// The accounts, or a refusal with this code.
-fn acl(broker: &BrokerState, failed: i32) -> Result<&Arc<PlainAcl>, RequestError> {
+fn acl(broker: &BrokerState, failed: i32) -> Result<&Arc<PlainAclManager>, RequestError> {
     let none = || RequestError::new(failed, "this broker has no accounts: aclEnable is false");
     broker.node.acl.as_ref().ok_or_else(none)
 }
@@ -97,7 +97,7 @@ pub(super) fn get_versions(broker: &Arc<BrokerState>, _: &RemotingCommand) -> Re
         .iter()
         .map(|(path, version)| (path.to_string_lossy().into_owned(), version))
         .collect();
-    let settings = &broker.node.settings.raw;
+    let settings = &broker.node.settings.raw_config;
     Ok(RemotingCommand::response(response_code::SUCCESS)
         .with_ext("version", json::to_string(&main.unwrap_or_default()))
         .with_ext("allAclFileVersion", json::to_string(&all))

@@ -13,11 +13,11 @@ use protocol::quota::{ATTRIBUTE_PREFIX, QuotaKind};
 
 use crate::request_error::RequestError;
 
-type AttributeMap = BTreeMap<String, String>;
+type TopicOrGroupAttributes = BTreeMap<String, String>;
 
 /// Why a change of attributes is refused.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum AttributeError {
+pub(super) enum AttributeChangeError {
     #[error("unsupported key: {0}")]
     UnsupportedKey(String),
     #[error("attempt to update an unchangeable attribute. key: {0}")]
@@ -44,42 +44,45 @@ pub(super) enum AttributeError {
     OrderQueues(#[from] ParseOrderTopicQueueCountsError),
 }
 
-impl From<AttributeError> for RequestError {
-    fn from(error: AttributeError) -> Self {
+impl From<AttributeChangeError> for RequestError {
+    fn from(error: AttributeChangeError) -> Self {
         Self::system_error(error.to_string())
     }
 }
 
-pub(super) struct AttributeSpec {
+pub(super) struct TopicOrGroupAttributeSpec {
     name: &'static str,
     is_changeable: bool,
-    check: fn(&str) -> Result<(), AttributeError>,
+    validate_value: fn(&str) -> Result<(), AttributeChangeError>,
 }
 
-impl AttributeSpec {
-    const fn changeable(name: &'static str, check: fn(&str) -> Result<(), AttributeError>) -> Self {
+impl TopicOrGroupAttributeSpec {
+    const fn changeable(
+        name: &'static str,
+        check: fn(&str) -> Result<(), AttributeChangeError>,
+    ) -> Self {
         Self {
             name,
             is_changeable: true,
-            check,
+            validate_value: check,
         }
     }
 }
 
 /// The attributes of upstream `TopicAttributes`. Error texts list the allowed values in upstream's
 /// order.
-const TOPIC_ATTRIBUTES: &[AttributeSpec] = &[
-    AttributeSpec {
+const TOPIC_ATTRIBUTES: &[TopicOrGroupAttributeSpec] = &[
+    TopicOrGroupAttributeSpec {
         name: "queue.type",
         is_changeable: false,
-        check: |value| one_of(value, &["BatchCQ", "SimpleCQ"]),
+        validate_value: |value| one_of(value, &["BatchCQ", "SimpleCQ"]),
     },
-    AttributeSpec {
+    TopicOrGroupAttributeSpec {
         name: "cleanup.policy",
         is_changeable: false,
-        check: |value| one_of(value, &["COMPACTION", "DELETE"]),
+        validate_value: |value| one_of(value, &["COMPACTION", "DELETE"]),
     },
-    AttributeSpec::changeable("message.type", |value| match value {
+    TopicOrGroupAttributeSpec::changeable("message.type", |value| match value {
         // Of 5.4 and newer. The text of the error is that of 5.3.
         "PRIORITY" | lite::MESSAGE_TYPE => Ok(()),
         _ => one_of(
@@ -94,78 +97,81 @@ const TOPIC_ATTRIBUTES: &[AttributeSpec] = &[
             ],
         ),
     }),
-    AttributeSpec::changeable("reserve.time", |value| in_range(value, -1, i64::MAX)),
-    AttributeSpec::changeable(lite::EXPIRATION, |value| {
+    TopicOrGroupAttributeSpec::changeable("reserve.time", |value| in_range(value, -1, i64::MAX)),
+    TopicOrGroupAttributeSpec::changeable(lite::EXPIRATION, |value| {
         in_range(value, -1, lite::MAX_EXPIRATION_MINUTES)
     }),
     // Our own. Brokers write the last two, and tools that copy a topic send them along.
-    AttributeSpec::changeable(ORDER_PLACEMENT, |value| {
+    TopicOrGroupAttributeSpec::changeable(ORDER_PLACEMENT, |value| {
         one_of(value, &[PLACEMENT_CLUSTER, PLACEMENT_BROKER])
     }),
-    AttributeSpec::changeable(ORDER_QUEUES, |value| {
+    TopicOrGroupAttributeSpec::changeable(ORDER_QUEUES, |value| {
         match value.parse::<OrderTopicQueueCounts>() {
             Ok(_) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }),
-    AttributeSpec::changeable(ORDER_WRITER, |_| Ok(())),
+    TopicOrGroupAttributeSpec::changeable(ORDER_WRITER, |_| Ok(())),
 ];
 
 /// Our own attributes of topics, one for each [`QuotaKind`].
-const QUOTA_ATTRIBUTE: AttributeSpec = AttributeSpec::changeable(ATTRIBUTE_PREFIX, |value| {
-    match value.parse::<NonZeroU64>() {
-        Ok(_) => Ok(()),
-        Err(_) => Err(AttributeError::InvalidQuota(value.to_owned())),
-    }
-});
+const QUOTA_ATTRIBUTE: TopicOrGroupAttributeSpec =
+    TopicOrGroupAttributeSpec::changeable(ATTRIBUTE_PREFIX, |value| {
+        match value.parse::<NonZeroU64>() {
+            Ok(_) => Ok(()),
+            Err(_) => Err(AttributeChangeError::InvalidQuota(value.to_owned())),
+        }
+    });
 
 /// The attributes of upstream `SubscriptionGroupAttributes`.
-const GROUP_ATTRIBUTES: &[AttributeSpec] = &[
-    AttributeSpec::changeable("priority.factor", |value| in_range(value, 0, 100)),
-    AttributeSpec::changeable(lite::BIND_TOPIC, |value| Ok(validate_name(value)?)),
-    AttributeSpec::changeable(lite::SUB_MODEL, |value| {
+const GROUP_ATTRIBUTES: &[TopicOrGroupAttributeSpec] = &[
+    TopicOrGroupAttributeSpec::changeable("priority.factor", |value| in_range(value, 0, 100)),
+    TopicOrGroupAttributeSpec::changeable(lite::BIND_TOPIC, |value| Ok(validate_name(value)?)),
+    TopicOrGroupAttributeSpec::changeable(lite::SUB_MODEL, |value| {
         one_of(value, &[lite::SHARED, lite::EXCLUSIVE])
     }),
-    AttributeSpec::changeable(lite::CLIENT_QUOTA, |value| in_range(value, -1, i64::MAX)),
-    AttributeSpec::changeable(lite::CLIENT_MAX_EVENT_COUNT, |value| {
+    TopicOrGroupAttributeSpec::changeable(lite::CLIENT_QUOTA, |value| {
+        in_range(value, -1, i64::MAX)
+    }),
+    TopicOrGroupAttributeSpec::changeable(lite::CLIENT_MAX_EVENT_COUNT, |value| {
         in_range(value, 10, i64::MAX)
     }),
-    AttributeSpec::changeable(lite::RESET_OFFSET_EXCLUSIVE, boolean),
-    AttributeSpec::changeable(lite::RESET_OFFSET_UNSUBSCRIBE, boolean),
-    AttributeSpec::changeable(lite::WILDCARD, |_| Ok(())),
+    TopicOrGroupAttributeSpec::changeable(lite::RESET_OFFSET_EXCLUSIVE, boolean),
+    TopicOrGroupAttributeSpec::changeable(lite::RESET_OFFSET_UNSUBSCRIBE, boolean),
+    TopicOrGroupAttributeSpec::changeable(lite::WILDCARD, |_| Ok(())),
 ];
 
-pub(super) fn of_topics(key: &str) -> Option<&'static AttributeSpec> {
+pub(super) fn of_topics(key: &str) -> Option<&'static TopicOrGroupAttributeSpec> {
     let known = TOPIC_ATTRIBUTES.iter().find(|spec| spec.name == key);
     known.or_else(|| QuotaKind::of_attribute(key).map(|_| &QUOTA_ATTRIBUTE))
 }
 
-pub(super) fn of_groups(key: &str) -> Option<&'static AttributeSpec> {
+pub(super) fn of_groups(key: &str) -> Option<&'static TopicOrGroupAttributeSpec> {
     GROUP_ATTRIBUTES.iter().find(|spec| spec.name == key)
 }
 
-fn one_of(value: &str, allowed: &'static [&'static str]) -> Result<(), AttributeError> {
+fn one_of(value: &str, allowed: &'static [&'static str]) -> Result<(), AttributeChangeError> {
     if allowed.contains(&value) {
         Ok(())
     } else {
-        Err(AttributeError::NotInSet(allowed))
+        Err(AttributeChangeError::NotInSet(allowed))
     }
 }
 
-fn boolean(value: &str) -> Result<(), AttributeError> {
+fn boolean(value: &str) -> Result<(), AttributeChangeError> {
     one_of(&value.to_ascii_lowercase(), &["true", "false"])
 }
 
-fn in_range(value: &str, min: i64, max: i64) -> Result<(), AttributeError> {
+fn in_range(value: &str, min: i64, max: i64) -> Result<(), AttributeChangeError> {
     match value.parse::<i64>() {
         Ok(value) if (min..=max).contains(&value) => Ok(()),
-        Ok(value) => Err(AttributeError::OutOfRange { value, min, max }),
-        Err(_) => Err(AttributeError::NotANumber(value.to_owned())),
+        Ok(value) => Err(AttributeChangeError::OutOfRange { value, min, max }),
+        Err(_) => Err(AttributeChangeError::NotANumber(value.to_owned())),
     }
 }
 
 /// Changes that a request has as a map, in the form of a single topic's request.
-pub(super) fn changes(map: &AttributeMap) -> String {
+pub(super) fn changes(map: &TopicOrGroupAttributes) -> String {
     let change = |(key, value): (&String, &String)| {
         if key.starts_with('-') {
             key.clone()
@@ -179,12 +185,13 @@ pub(super) fn changes(map: &AttributeMap) -> String {
 /// Applies changes, which commas separate (upstream `AttributeUtil.alterCurrentAttributes`).
 /// `current` is `None` for a new topic or group. An empty change alters nothing.
 pub(super) fn alter(
-    find: fn(&str) -> Option<&'static AttributeSpec>,
-    current: Option<AttributeMap>,
+    find: fn(&str) -> Option<&'static TopicOrGroupAttributeSpec>,
+    current: Option<TopicOrGroupAttributes>,
     change: &str,
-) -> Result<AttributeMap, AttributeError> {
-    let known = |key: &str| find(key).ok_or_else(|| AttributeError::UnsupportedKey(key.to_owned()));
-    let unchangeable = |key: &str| AttributeError::Unchangeable(key.to_owned());
+) -> Result<TopicOrGroupAttributes, AttributeChangeError> {
+    let known =
+        |key: &str| find(key).ok_or_else(|| AttributeChangeError::UnsupportedKey(key.to_owned()));
+    let unchangeable = |key: &str| AttributeChangeError::Unchangeable(key.to_owned());
     let is_new = current.is_none();
     let mut result = current.unwrap_or_default();
     for part in change
@@ -195,26 +202,26 @@ pub(super) fn alter(
         if let Some(pair) = part.strip_prefix('+') {
             let (key, value) = pair
                 .split_once('=')
-                .ok_or_else(|| AttributeError::MissingValue(part.to_owned()))?;
+                .ok_or_else(|| AttributeChangeError::MissingValue(part.to_owned()))?;
             let attribute = known(key)?;
             if !is_new && !attribute.is_changeable {
                 return Err(unchangeable(key));
             }
-            (attribute.check)(value)?;
+            (attribute.validate_value)(value)?;
             result.insert(key.to_owned(), value.to_owned());
         } else if let Some(key) = part.strip_prefix('-') {
             let attribute = known(key)?;
             if is_new {
-                return Err(AttributeError::RemovalAtCreation(key.to_owned()));
+                return Err(AttributeChangeError::RemovalAtCreation(key.to_owned()));
             }
             if !attribute.is_changeable {
                 return Err(unchangeable(key));
             }
             if result.remove(key).is_none() {
-                return Err(AttributeError::NonexistentKey(key.to_owned()));
+                return Err(AttributeChangeError::NonexistentKey(key.to_owned()));
             }
         } else {
-            return Err(AttributeError::MissingSign(part.to_owned()));
+            return Err(AttributeChangeError::MissingSign(part.to_owned()));
         }
     }
     Ok(result)
@@ -262,9 +269,13 @@ mod tests {
     fn groups_have_attributes_of_their_own() {
         let change = "+lite.bind.topic=T,+lite.sub.model=Exclusive,+lite.sub.client.quota=-1";
         let attributes = alter(of_groups, None, change).unwrap();
-        let read = lite::LiteGroupAttributes::of(&attributes).unwrap();
+        let read = lite::LiteConsumerGroupAttributes::of(&attributes).unwrap();
         assert_eq!(
-            (read.parent_topic, read.is_exclusive, read.client_quota),
+            (
+                read.parent_topic,
+                read.is_exclusive,
+                read.max_lite_topics_per_client
+            ),
             ("T", true, usize::MAX)
         );
         for wrong in [

@@ -67,7 +67,7 @@ pub(crate) fn register(
     heartbeat: &Authorized<HeartbeatData>,
     info: &ClientChannelInfo,
 ) -> Result<(), RequestError> {
-    let (ledger, connection) = (&broker.clients.registrations, info.connection_id);
+    let (ledger, connection) = (&broker.clients.registration_memory, info.connection_id);
     let info = ClientChannelInfo {
         client_id: (ledger.admit_client_id(connection, &info.client_id)).ok_or_else(no_room)?,
         ..info.clone()
@@ -129,7 +129,7 @@ fn register_consumer(
         }
     }
     let registration = broker.clients.consumers.register(data, info);
-    if registration.may_have_dropped_topic {
+    if registration.may_have_unsubscribed_topic {
         broker
             .metadata
             .offsets
@@ -138,7 +138,7 @@ fn register_consumer(
     if registration.needs_rebalance && group.notify_consumer_ids_changed_enable {
         notify_members(broker, &data.group_name);
     }
-    registration.has_all_subscriptions
+    registration.has_stored_all_subscriptions
 }
 
 /// UNREGISTER_CLIENT (35). It may name a producer group, a consumer group, or both.
@@ -162,7 +162,7 @@ pub(crate) fn unregister_client(
     ] {
         broker
             .clients
-            .registrations
+            .registration_memory
             .release(connection.id(), &ended);
     }
     if !consumer_group.is_empty()
@@ -204,7 +204,10 @@ pub(crate) fn connection_closed(broker: &Arc<BrokerState>, connection: u64) {
     broker.suspended_polls.wake_pops_of(connection);
     broker.node.connection_closed();
     broker.clients.connections.remove(connection);
-    broker.clients.registrations.connection_closed(connection);
+    broker
+        .clients
+        .registration_memory
+        .connection_closed(connection);
     broker.clients.producers.connection_closed(connection);
     for group in broker.clients.consumers.connection_closed(connection) {
         if notifies(broker, &group) {

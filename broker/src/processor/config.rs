@@ -6,7 +6,7 @@ use broker_core::BrokerState;
 use broker_core::access::RequiredAclPermissions;
 use broker_core::node::role::ReplicationMode;
 use broker_core::node::settings::BrokerSettings;
-use config::broker::{BrokerConfig, ConfigSource, SetConfigKeyOutcome, find_key};
+use config::broker::{BrokerConfig, ConfigValueOrigin, SetConfigKeyOutcome, find_key};
 use config::key::ConfigKeyMutability;
 use config::properties::Properties;
 use protocol::{RemotingCommand, json, response_code};
@@ -35,7 +35,7 @@ pub(crate) fn get_broker_config(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let hash = &broker.node.settings.config_hash;
+    let hash = &broker.node.settings.config_file_hash;
     let version = json::to_string(&broker.node.config_version());
     let config = broker
         .node
@@ -70,7 +70,7 @@ pub(crate) fn update_broker_config(
     if properties.is_empty() {
         return Err(RequestError::system_error("string2Properties error"));
     }
-    let black_list = &broker.node.settings.raw.config_black_list;
+    let black_list = &broker.node.settings.raw_config.config_black_list;
     let is_listed = |key: &str| {
         let mut listed = black_list.split(';').map(str::trim);
         CONFIG_BLACK_LIST.contains(&key) || listed.any(|listed| listed == key)
@@ -88,7 +88,7 @@ pub(crate) fn update_broker_config(
     let mut trial = (*broker.node.config()).clone();
     for property in properties.iter() {
         let applied = trial
-            .set(ConfigSource::Request, &property.key, &property.value)
+            .set(ConfigValueOrigin::Request, &property.key, &property.value)
             .map_err(|error| RequestError::system_error(error.to_string()))?;
         match (applied, find_key(&property.key)) {
             (SetConfigKeyOutcome::Set(key), Some(found))
@@ -146,7 +146,7 @@ pub(crate) fn update_broker_config(
     broker.update_config(|config| {
         for (key, value) in &dynamic {
             // `trial` accepted the same value above, so this cannot fail.
-            let _ = config.set(ConfigSource::Request, key, value);
+            let _ = config.set(ConfigValueOrigin::Request, key, value);
         }
     });
     remarks.extend(
@@ -176,7 +176,7 @@ pub(crate) fn update_broker_config(
 
 /// Whether this broker can use the new value of `key` only after a restart, unlike others.
 fn needs_restart(broker: &BrokerState, config: &BrokerConfig, key: &str) -> bool {
-    let at_start = &broker.node.settings.raw;
+    let at_start = &broker.node.settings.raw_config;
     match key {
         // The store's buffers have the size of the start.
         "maxMessageSize" => config.max_message_size > at_start.max_message_size,

@@ -8,7 +8,7 @@ use broker_core::BrokerState;
 use broker_core::metadata::offset::OffsetCommitOutcome;
 use broker_core::metadata::subscription::validate_group;
 use broker_core::node::role::ReplicaRole;
-use broker_core::state::DurabilityError;
+use broker_core::state::DurabilityWaitError;
 use protocol::body::{
     GetConsumerListByGroupResponseBody, LockBatchRequestBody, LockBatchResponseBody,
 };
@@ -200,7 +200,7 @@ pub(crate) fn update_consumer_offset(
         && (offsets
             .query(group, topic, queue_id)
             .is_some_and(|own| own != base)
-            || broker.leases.find(group, topic).is_some())
+            || broker.pop_leases.find(group, topic).is_some())
     {
         offsets.advance(group, topic, queue_id, offset);
         return ok();
@@ -209,7 +209,7 @@ pub(crate) fn update_consumer_offset(
         OffsetCommitOutcome::Stored => {
             // A tool resets the offset of a group that pops. Members of a group report only their
             // own progress.
-            if broker.leases.find(group, topic).is_some()
+            if broker.pop_leases.find(group, topic).is_some()
                 && broker.clients.consumers.group(group).is_none()
             {
                 leases::reset(broker, group, topic, queue_id, offset);
@@ -283,8 +283,9 @@ fn still_leads(broker: &BrokerState, term: u64, epoch: u64) -> bool {
         .monotonic()
         .saturating_sub(MAX_UNCONFIRMED_RENEWALS);
     broker.state_log.is_writer()
-        && broker.acks.epoch() == epoch
-        && (broker.election.get()).is_none_or(|election| election.replica().has_led_at(term, since))
+        && broker.pending_send_acks.epoch() == epoch
+        && (broker.controller_mode_state.get())
+            .is_none_or(|election| election.replica().has_led_at(term, since))
 }
 
 /// LOCK_BATCH_MQ (41). Consumers trust a lock for 30 s. So in a group that elects its master, a new
@@ -294,7 +295,7 @@ pub(crate) async fn lock_batch_mq(
     request: RemotingCommand,
 ) -> RequestHandlerResult {
     let lock: LockBatchRequestBody = body(&request)?;
-    let epoch = broker.acks.epoch();
+    let epoch = broker.pending_send_acks.epoch();
     let term = broker.node.role.current().term;
     if broker.node.elects_master() {
         pop_request::on_master(&broker)?;
@@ -306,11 +307,14 @@ pub(crate) async fn lock_batch_mq(
         broker.node.clock.monotonic(),
     );
     if broker.node.elects_master() && !still_leads(&broker, term, epoch) {
-        return Err(DurabilityError::Unconfirmed.into());
+        return Err(DurabilityWaitError::Unconfirmed.into());
     }
     if let Some(grants) = broker.clients.locks.unconfirmed_grants() {
         run_blocking(&broker, move |broker| {
-            broker.state_log.flush().map_err(DurabilityError::from)?;
+            broker
+                .state_log
+                .flush()
+                .map_err(DurabilityWaitError::from)?;
             broker.wait_durable(broker.store.appended_offset(), epoch)?;
             broker.clients.locks.confirm_grants(grants);
             Ok(())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
-use broker_core::pop::{PopQueueId, PopTopicKind};
+use broker_core::pop::{PopQueueId, PopSourceTopicKind};
 use protocol::body::{
     ConsumeQueueData, ConsumeStats, ConsumeStatsList, GroupList, MessageQueue, OffsetWrapper,
     QueryConsumeQueueResponseBody, QueryConsumeTimeSpanBody, QueryCorrectionOffsetBody,
@@ -14,7 +14,7 @@ use protocol::body::{
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, ok, ok_json, ok_keyed};
-use crate::group_topics::{ConsumerGroupTopics, groups_of_topic};
+use crate::group_topics::{ConsumedTopicsSnapshot, groups_of_topic};
 use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent};
 
 /// Separates topics in the `topicList` of GET_CONSUME_STATS.
@@ -32,7 +32,7 @@ pub(crate) fn get_consume_stats(
         request.text_or_blank("topic"),
         request.text_or_blank("topicList"),
     );
-    let read = ConsumerGroupTopics::of(broker, group);
+    let read = ConsumedTopicsSnapshot::of(broker, group);
     let topics: BTreeSet<String> = match asked {
         ("", "") => read.in_statistics(),
         ("", list) => list
@@ -48,10 +48,10 @@ pub(crate) fn get_consume_stats(
         && let Some(lag) = LiteConsumerGroupLag::of(broker, group, 0)
     {
         let lag = lag.require_times()?;
-        stats.lite_lag = Some(lag.messages);
+        stats.lite_lag = Some(lag.unacked_message_count);
         stats.lite_lag_ms = Some(lag.age_ms(broker.node.clock.now_ms()));
         stats.consume_tps = broker.node.stats.group_tps(&lag.parent_topic, group);
-        stats.lite_lag_top_k = lag.top_by_count;
+        stats.lite_lag_top_k = lag.top_lite_topics_by_count;
     }
     for name in topics.iter().filter(|name| read.reads(name)) {
         let Some(topic) = broker.metadata.topics.get(name) else {
@@ -74,7 +74,7 @@ pub(crate) fn get_broker_consume_stats(
     };
     for group in broker.metadata.groups.names() {
         let mut of_group = Vec::new();
-        for name in ConsumerGroupTopics::of(broker, &group).in_statistics() {
+        for name in ConsumedTopicsSnapshot::of(broker, &group).in_statistics() {
             let Some(topic) = broker.metadata.topics.get(&name) else {
                 continue;
             };
@@ -103,7 +103,7 @@ fn add_consume_stats(
     stats: &mut ConsumeStats,
 ) -> Result<(), RequestError> {
     let name = topic.name();
-    let leases = broker.leases.find(group, name);
+    let leases = broker.pop_leases.find(group, name);
     for queue_id in 0..topic.config.read_queue_nums {
         let (_, broker_offset) = broker.store.offset_range(name, queue_id)?;
         let consumer_offset = broker
@@ -119,7 +119,7 @@ fn add_consume_stats(
             .max(consumer_offset);
         // Leases survive a restart, unlike the offset up to which consumers have read.
         let leased = leases.as_ref().and_then(|leases| {
-            let topic_kind = PopTopicKind::Topic;
+            let topic_kind = PopSourceTopicKind::Topic;
             let queue = leases
                 .lock()?
                 .queues
@@ -193,7 +193,7 @@ pub(crate) fn query_topics_by_consumer(
 ) -> RequestHandlerResult {
     let group = request.text("group")?;
     let mut topics = broker.metadata.offsets.topics_of_group(group);
-    topics.extend(ConsumerGroupTopics::of(broker, group).in_statistics());
+    topics.extend(ConsumedTopicsSnapshot::of(broker, group).in_statistics());
     ok_json(&TopicList {
         broker_addr: Some(broker.node.address()),
         topic_list: topics,
@@ -300,7 +300,7 @@ fn clone_offsets(broker: &BrokerState, request: &RemotingCommand) -> RequestHand
         "" => broker.metadata.offsets.topics_of_group(source),
         topic => BTreeSet::from([topic.to_owned()]),
     };
-    let read = ConsumerGroupTopics::of(broker, source);
+    let read = ConsumedTopicsSnapshot::of(broker, source);
     for topic in topics {
         if broker.metadata.topics.get(&topic).is_none() {
             tracing::warn!(topic, "clone offsets: no such topic");

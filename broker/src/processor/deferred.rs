@@ -5,28 +5,28 @@ use std::sync::Arc;
 use broker_core::BrokerState;
 use broker_core::ack::{PendingSendAck, SendAck, SendAckPayload};
 use bytes::BytesMut;
-use protocol::command::OwnedResponseCorrelation;
+use protocol::command::OwnedRequestCorrelationFields;
 use protocol::response_code;
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
 use tokio::time::Instant;
 
-use crate::append::group_commit::{DurabilityTarget, SendAckWriter};
+use crate::append::group_commit::{ResponseDurabilityRequirement, SendAckWriter};
 
 /// What the response repeats from its request.
 #[derive(Clone, Copy)]
-pub(super) struct DeferredRequestContext {
-    pub(super) reply: OwnedResponseCorrelation,
-    frame_len: usize,
-    pub(super) received: Instant,
+pub(super) struct DeferredResponseContext {
+    pub(super) correlation: OwnedRequestCorrelationFields,
+    request_frame_bytes: usize,
+    pub(super) received_at: Instant,
 }
 
-impl DeferredRequestContext {
+impl DeferredResponseContext {
     pub(super) fn of(request: &RemotingRequestView<'_>) -> Self {
         Self {
-            reply: request.reply_key(),
-            frame_len: request.frame_len,
-            received: request.received,
+            correlation: request.reply_key(),
+            request_frame_bytes: request.frame_len,
+            received_at: request.received,
         }
     }
 
@@ -34,27 +34,27 @@ impl DeferredRequestContext {
     pub(super) fn pending(
         &self,
         payload: SendAckPayload,
-        target: DurabilityTarget,
+        target: ResponseDurabilityRequirement,
     ) -> PendingSendAck {
-        let DurabilityTarget {
-            level,
+        let ResponseDurabilityRequirement {
+            ack_level: level,
             end_phy_offset,
-            ack_epoch,
+            pending_ack_table_epoch: ack_epoch,
         } = target;
         PendingSendAck {
             level,
             ack: SendAck {
-                opaque: self.reply.opaque,
-                serialize_type: self.reply.serialize_type,
-                code: response_code::SUCCESS,
+                opaque: self.correlation.opaque,
+                serialize_type: self.correlation.serialize_type,
+                response_code: response_code::SUCCESS,
                 queue_id: 0,
                 queue_offset: 0,
                 phy_offset: 0,
                 payload,
                 end_phy_offset,
-                request_bytes: self.frame_len,
-                received_at: self.received,
-                ack_epoch,
+                request_bytes: self.request_frame_bytes,
+                received_at: self.received_at,
+                ack_epoch_at_append: ack_epoch,
             },
         }
     }

@@ -30,8 +30,8 @@ fn member(name: &str) -> Result<u64, RequestError> {
         .ok_or_else(|| RequestError::system_error(format!("{name} is no member's name: nK is")))
 }
 
-fn refused(group: &DLedgerHandle, why: &member::RaftRequestError) -> RequestError {
-    if *why != member::RaftRequestError::NotLeader {
+fn refused(group: &DLedgerHandle, why: &member::RaftAdminRequestError) -> RequestError {
+    if *why != member::RaftAdminRequestError::NotLeader {
         return RequestError::system_error(why.to_string());
     }
     let leader = group
@@ -50,7 +50,7 @@ fn conf(group: &DLedgerHandle) -> Result<Membership, RequestError> {
         .status()
         .filter(|s| s.role.role == RaftRole::Leading)
         .map(|s| s.membership)
-        .ok_or_else(|| refused(group, &member::RaftRequestError::NotLeader))
+        .ok_or_else(|| refused(group, &member::RaftAdminRequestError::NotLeader))
 }
 
 /// DLEDGER_STATUS (20101).
@@ -71,7 +71,7 @@ pub(crate) fn transfer_leadership(
     let target = header.target_id.as_deref().map(member).transpose()?;
     crate::forward::prepare_transfer(&broker.state);
     group.transfer(target).map_err(|why| {
-        if why != member::RaftRequestError::Busy {
+        if why != member::RaftAdminRequestError::Busy {
             broker.state.clients.forwarding.end_transfer();
         }
         refused(group, &why)

@@ -20,8 +20,9 @@ use super::routes::RequestDispatchEntry;
 use super::{BACKPRESSURE_PAUSE, MIN_REQUEST_WEIGHT, access, pop, respond_inline};
 use crate::authorization::{Authorizer, Principal};
 use crate::forward::{
-    FLAG_FORWARDED, ForwardDecision, ForwardPolicy, ForwardedClient, MASTER_TERM,
-    MasterForwardingConnection, MasterToClientRequestHandler, RequestForwarder, is_poll,
+    FLAG_FORWARDED, ForwardToMasterDecision, ForwardToMasterPolicy, ForwardedRequestOrigin,
+    MASTER_TERM, MasterForwardingConnection, MasterToClientRequestHandler, RequestForwarder,
+    is_poll,
 };
 use crate::pull::subscription;
 use crate::request_error::busy;
@@ -29,7 +30,7 @@ use crate::request_error::busy;
 /// How long a client has for a request of the master; as long as the master waits.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl ForwardedClient for Arc<Connection> {
+impl ForwardedRequestOrigin for Arc<Connection> {
     fn id(&self) -> u64 {
         Connection::id(self)
     }
@@ -74,24 +75,24 @@ pub(super) fn intercept(
         None
     };
     let mut decision = forwarder.decide(broker, connection, policy, sender_term);
-    if policy == ForwardPolicy::AlsoWithFixedRoles
-        && matches!(decision, ForwardDecision::Forward(_))
+    if policy == ForwardToMasterPolicy::AlsoWithFixedRoles
+        && matches!(decision, ForwardToMasterDecision::Forward(_))
         && let Err(refused) = pop::authorize_lease_change(broker, principal, request)
     {
-        decision = ForwardDecision::Refuse(refused);
+        decision = ForwardToMasterDecision::Refuse(refused);
     }
     let refused = match decision {
-        ForwardDecision::Local => return false,
-        ForwardDecision::Hold(delay) => {
+        ForwardToMasterDecision::Local => return false,
+        ForwardToMasterDecision::Hold(delay) => {
             connection.defer_request(delay);
             return true;
         }
-        ForwardDecision::Refuse(refused) => refused,
-        ForwardDecision::Forward(link) if link.is_congested() => {
+        ForwardToMasterDecision::Refuse(refused) => refused,
+        ForwardToMasterDecision::Forward(link) if link.is_congested() => {
             connection.defer_request(BACKPRESSURE_PAUSE);
             return true;
         }
-        ForwardDecision::Forward(link) => {
+        ForwardToMasterDecision::Forward(link) => {
             let weight = request.frame_len.max(MIN_REQUEST_WEIGHT);
             if let Some(memory) = reserve(broker, connection, weight) {
                 forward(broker, connection, principal, &link, request, memory);
@@ -122,16 +123,19 @@ fn reserve(
         .or_else(|| is_single.then(|| pool.try_reserve(bytes)).flatten())
 }
 
-fn policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<ForwardPolicy> {
+fn policy(
+    broker: &BrokerState,
+    request: &RemotingRequestView<'_>,
+) -> Option<ForwardToMasterPolicy> {
     match request.header.code {
         code::SEND_MESSAGE
         | code::SEND_MESSAGE_V2
         | code::SEND_BATCH_MESSAGE
         | code::END_TRANSACTION
         | code::POP_MESSAGE
-        | code::POP_LITE_MESSAGE => Some(ForwardPolicy::Always),
+        | code::POP_LITE_MESSAGE => Some(ForwardToMasterPolicy::Always),
         code::ACK_MESSAGE | code::BATCH_ACK_MESSAGE | code::CHANGE_MESSAGE_INVISIBLETIME => {
-            Some(ForwardPolicy::AlsoWithFixedRoles)
+            Some(ForwardToMasterPolicy::AlsoWithFixedRoles)
         }
         code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => pull_policy(broker, request),
         other => RequestDispatchEntry::of(other)?.forward,
@@ -140,12 +144,15 @@ fn policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<For
 
 /// A slave that may be read keeps the pulls that are meant for it: those without an offset to
 /// commit, which consumers send only to a master, unless they would wait for new messages.
-fn pull_policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<ForwardPolicy> {
+fn pull_policy(
+    broker: &BrokerState,
+    request: &RemotingRequestView<'_>,
+) -> Option<ForwardToMasterPolicy> {
     if !broker.node.elects_master() {
         return None;
     }
     if !broker.node.config().slave_read_enable {
-        return Some(ForwardPolicy::Read);
+        return Some(ForwardToMasterPolicy::Read);
     }
     let pull = PullHeader::parse(&request.header).ok()?;
     let has = |flag: i32| pull.sys_flag & flag != 0;
@@ -156,10 +163,11 @@ fn pull_policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Optio
         || !has(pull_sys_flag::SUBSCRIPTION)
             && broker.clients.consumers.group(&pull.consumer_group).is_none();
     if is_for_master {
-        return Some(ForwardPolicy::IfReachable);
+        return Some(ForwardToMasterPolicy::IfReachable);
     }
     // Also a slave that is still filling serves the messages that it has.
-    (broker.node.role.role() == ReplicaRole::Undecided).then_some(ForwardPolicy::IfUndecided)
+    (broker.node.role.role() == ReplicaRole::Undecided)
+        .then_some(ForwardToMasterPolicy::IfUndecided)
 }
 
 fn forward(

@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use protocol::body::DataVersion;
-use protocol::json::{self, JsonQueueKeyStyle};
+use protocol::json::{self, MessageQueueJsonKeyStyle};
 use protocol::{CustomHeaderError, RemotingCommand, response_code};
 
 pub(crate) use crate::request_error::RequestError;
@@ -126,7 +126,10 @@ pub(crate) fn ok_keyed<T: serde::Serialize>(
     request: &RemotingCommand,
     body: &T,
 ) -> RequestHandlerResult {
-    let text = json::to_vec(body, JsonQueueKeyStyle::for_language(request.language));
+    let text = json::to_vec(
+        body,
+        MessageQueueJsonKeyStyle::for_language(request.language),
+    );
     Ok(RemotingCommand::response(response_code::SUCCESS).with_body(text))
 }
 

@@ -7,7 +7,7 @@ use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
 use protocol::body::*;
 use protocol::header::*;
-use protocol::lite::{self, LiteGroupAttributes};
+use protocol::lite::{self, LiteConsumerGroupAttributes};
 use protocol::{RemotingCommand, response_code};
 use store::ReadError;
 
@@ -29,7 +29,7 @@ pub(crate) fn get_broker_lite_info(
 ) -> RequestHandlerResult {
     let topics = broker.metadata.topics.table();
     let parents = topics.iter().filter(|topic| is_parent(topic));
-    let leases = broker.leases.all();
+    let leases = broker.pop_leases.all();
     let leased = leases.iter().map(|leases| &leases.topic);
     let leased = leased.filter(|queue| lite::parse_queue_name(queue).is_some());
     let light_queues = broker.store.light_queue_count();
@@ -37,11 +37,11 @@ pub(crate) fn get_broker_lite_info(
         store_type: "default".to_owned(),
         max_lmq_num: broker.node.config().max_lmq_consume_queue_num,
         current_lmq_num: int(light_queues),
-        lite_subscription_count: int(broker.lite.len()),
+        lite_subscription_count: int(broker.lite_subscriptions.len()),
         order_info_count: int(leased.count()),
         cq_table_size: int(topics.len() + light_queues),
         offset_table_size: int(broker.metadata.offsets.light_offset_count()),
-        event_map_size: int(broker.lite.ready_len()),
+        event_map_size: int(broker.lite_subscriptions.ready_len()),
         topic_meta: parents
             .map(|topic| (topic.name().to_owned(), expiration_minutes(topic)))
             .collect(),
@@ -74,7 +74,10 @@ pub(crate) fn get_lite_topic_info(
     let queue = broker
         .store
         .light_queue(&lite::queue_name(topic.name(), name));
-    let subscribers = broker.lite.subscribers(topic.name(), name).into_iter();
+    let subscribers = broker
+        .lite_subscriptions
+        .subscribers(topic.name(), name)
+        .into_iter();
     let owner = topic.order_queues().and_then(|queues| queues.owner(name));
     ok_json(&GetLiteTopicInfoResponseBody {
         subscriber: subscribers
@@ -104,7 +107,9 @@ pub(crate) fn get_lite_client_info(
         return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
     }
     let limit = header.max_count.unwrap_or(DEFAULT_SUBSCRIPTIONS);
-    let client = broker.lite.client(topic, group, &header.client_id);
+    let client = broker
+        .lite_subscriptions
+        .client(topic, group, &header.client_id);
     let client = client.as_ref();
     let names = client.iter().flat_map(|client| &client.lite_topics);
     ok_json(&GetLiteClientInfoResponseBody {
@@ -153,9 +158,13 @@ fn lag_in_all(
     let lag = lag.require_times()?;
     Ok(GetLiteGroupInfoResponseBody {
         earliest_unconsumed_timestamp: lag.earliest_ms().unwrap_or(-1),
-        total_lag_count: lag.messages,
-        lag_count_top_k: lag.top_by_count.into_iter().take(top_k).collect(),
-        lag_timestamp_top_k: lag.top_by_age.into_iter().take(top_k).collect(),
+        total_lag_count: lag.unacked_message_count,
+        lag_count_top_k: lag
+            .top_lite_topics_by_count
+            .into_iter()
+            .take(top_k)
+            .collect(),
+        lag_timestamp_top_k: lag.top_lite_topics_by_age.into_iter().take(top_k).collect(),
         ..GetLiteGroupInfoResponseBody::default()
     })
 }
@@ -163,7 +172,7 @@ fn lag_in_all(
 fn lag_in_one(
     broker: &BrokerState,
     group: &str,
-    bound: &LiteGroupAttributes<'_>,
+    bound: &LiteConsumerGroupAttributes<'_>,
     name: &str,
 ) -> Result<GetLiteGroupInfoResponseBody, ReadError> {
     let queue = lite::queue_name(bound.parent_topic, name);
@@ -217,13 +226,13 @@ fn parent(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, RequestError> 
 fn with_bound_group<T>(
     broker: &BrokerState,
     group: &str,
-    read: impl FnOnce(LiteGroupAttributes<'_>) -> T,
+    read: impl FnOnce(LiteConsumerGroupAttributes<'_>) -> T,
 ) -> Result<T, RequestError> {
     let settings = broker.metadata.groups.find(group).ok_or_else(|| {
         let remark = format!("the group {group} does not exist");
         RequestError::new(response_code::SUBSCRIPTION_GROUP_NOT_EXIST, remark)
     })?;
-    let bound = LiteGroupAttributes::of(&settings.attributes).ok_or_else(|| {
+    let bound = LiteConsumerGroupAttributes::of(&settings.attributes).ok_or_else(|| {
         let remark = format!("the group {group} has no attribute {}", lite::BIND_TOPIC);
         RequestError::new(response_code::INVALID_PARAMETER, remark)
     })?;

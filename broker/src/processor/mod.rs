@@ -46,7 +46,7 @@ use broker_core::quota::ConnectionQuotaPermits;
 use broker_core::state::MetadataAckLevel;
 use bytes::BytesMut;
 use memory::{LARGE_BYTES, MemoryBudget, MemoryReservation};
-use protocol::command::ResponseCorrelation;
+use protocol::command::RequestCorrelationFields;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::Connection;
 use remoting::server::{RemotingRequestView, RemotingService};
@@ -90,33 +90,33 @@ impl RequestError {
 
 /// State of one connection's task that is reused between requests, to avoid allocations.
 #[derive(Default)]
-pub struct ConnectionState {
+pub struct RemotingConnectionState {
     config: Option<Arc<BrokerConfig>>,
     topics: Option<Arc<TopicTable>>,
-    scratch: PutMessageBuffers,
+    put_buffers: PutMessageBuffers,
     pending_acks: Vec<PendingSendAck>,
-    /// `awaiting_registration` or `lease_changes` is not empty.
+    /// `acks_awaiting_topic_route` or `lease_changes` is not empty.
     has_deferred_responses: bool,
     /// Responses that must also wait until the name servers know the topic.
-    awaiting_registration: Vec<(PendingSendAck, Arc<Topic>)>,
+    acks_awaiting_topic_route: Vec<(PendingSendAck, Arc<Topic>)>,
     lease_changes: pop::PendingPopLeaseChanges,
     /// Messages were appended and must be written with [`store::MessageStore::drive`].
-    needs_log_write: bool,
+    needs_commit_log_write: bool,
     /// The sender of the last request, if access control is on.
     principal: Option<Principal>,
-    quota_slots: ConnectionQuotaPermits,
+    quota_permits: ConnectionQuotaPermits,
     forwarder: RequestForwarder,
 }
 
 /// One listening port of the broker.
 pub struct RequestDispatcher {
     /// The broker behind it.
-    pub(crate) services: Arc<BrokerContext>,
+    pub(crate) broker_context: Arc<BrokerContext>,
     /// Decides who may send which request, if access control is on.
     pub(crate) authorizer: Option<Authorizer>,
     /// Whether this is the port whose number is two below the main one. It serves everything except
     /// pulls.
-    pub(crate) vip_channel: bool,
+    pub(crate) is_vip_channel: bool,
 }
 
 impl RequestDispatcher {
@@ -125,11 +125,11 @@ impl RequestDispatcher {
     fn admit(
         &self,
         connection: &Connection,
-        local: &mut ConnectionState,
+        local: &mut RemotingConnectionState,
         request: &RemotingRequestView<'_>,
     ) -> Result<Principal, RequestError> {
         if request.header.flag & FLAG_FORWARDED != 0 {
-            check_target(&self.services.state, request)?;
+            check_target(&self.broker_context.state, request)?;
         }
         let Some(authorizer) = &self.authorizer else {
             let address = match request.header.flag & FLAG_FORWARDED {
@@ -152,7 +152,7 @@ impl RequestDispatcher {
     ) -> Result<RemotingCommand, RequestError> {
         let command = request.to_command();
         if let Some(authorizer) = &self.authorizer {
-            let groups = &self.services.state.metadata.groups;
+            let groups = &self.broker_context.state.metadata.groups;
             let needs = routes::needs(command.code);
             access::check(authorizer, principal, &command, needs, &|name| {
                 groups.find(name).is_some()
@@ -168,26 +168,26 @@ fn forwarded_address(request: &RemotingRequestView<'_>) -> Option<std::net::Sock
 }
 
 impl RemotingService for RequestDispatcher {
-    type ConnectionState = ConnectionState;
+    type ConnectionState = RemotingConnectionState;
 
     fn opened(&self, _connection: &Arc<Connection>) {
-        self.services.state.node.connection_opened();
+        self.broker_context.state.node.connection_opened();
     }
 
     fn request(
         &self,
         connection: &Arc<Connection>,
-        local: &mut ConnectionState,
+        local: &mut RemotingConnectionState,
         request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
-        let _non_blocking = runtime::blocking::NonBlockingGuard::enter();
+        let _non_blocking = runtime::blocking::ForbidBlockingGuard::enter();
         let principal = &match self.admit(connection, local, &request) {
             Ok(principal) => principal,
             // Only producers read the additional fields.
-            Err(refused) => return refused.write_send(&self.services.state, &request, out),
+            Err(refused) => return refused.write_send(&self.broker_context.state, &request, out),
         };
-        let (broker, forwarder) = (&self.services.state, &mut local.forwarder);
+        let (broker, forwarder) = (&self.broker_context.state, &mut local.forwarder);
         if !forwarder.is_bypassed(broker)
             && forward::intercept(broker, connection, principal, forwarder, &request, out)
         {
@@ -203,7 +203,7 @@ impl RemotingService for RequestDispatcher {
         match request.header.code {
             code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE => {
                 send_message::send(
-                    &self.services.state,
+                    &self.broker_context.state,
                     connection,
                     principal,
                     local,
@@ -211,9 +211,9 @@ impl RemotingService for RequestDispatcher {
                     out,
                 )
             }
-            code::PULL_MESSAGE | code::LITE_PULL_MESSAGE if !self.vip_channel => {
+            code::PULL_MESSAGE | code::LITE_PULL_MESSAGE if !self.is_vip_channel => {
                 let config = local.config.get_or_insert_with(|| broker.node.config());
-                let from = (connection, &local.quota_slots);
+                let from = (connection, &local.quota_permits);
                 let served = subscription::check(broker, connection, principal, config, &request)
                     .and_then(|job| quotas::serve_pull(broker, from, principal, job, out));
                 if let Err(refused) = served {
@@ -226,7 +226,7 @@ impl RemotingService for RequestDispatcher {
                     .encode(out)
             }
             code::END_TRANSACTION => transaction::end_transaction(
-                &self.services.state,
+                &self.broker_context.state,
                 connection,
                 principal,
                 local,
@@ -235,7 +235,7 @@ impl RemotingService for RequestDispatcher {
             ),
             code::POP_MESSAGE | code::POP_LITE_MESSAGE => {
                 pop::pop(
-                    &self.services.state,
+                    &self.broker_context.state,
                     connection,
                     principal,
                     local,
@@ -245,7 +245,7 @@ impl RemotingService for RequestDispatcher {
             }
             code::ACK_MESSAGE | code::BATCH_ACK_MESSAGE | code::CHANGE_MESSAGE_INVISIBLETIME => {
                 pop::change_leases(
-                    &self.services.state,
+                    &self.broker_context.state,
                     connection,
                     principal,
                     local,
@@ -256,7 +256,7 @@ impl RemotingService for RequestDispatcher {
             _ => match self.decode(principal, &request) {
                 Ok(command) => {
                     dispatch(
-                        &self.services,
+                        &self.broker_context,
                         connection,
                         principal,
                         &request,
@@ -271,7 +271,7 @@ impl RemotingService for RequestDispatcher {
                         _ => {}
                     }
                 }
-                Err(refused) => refused.write_send(&self.services.state, &request, out),
+                Err(refused) => refused.write_send(&self.broker_context.state, &request, out),
             },
         }
     }
@@ -279,17 +279,17 @@ impl RemotingService for RequestDispatcher {
     fn batch_end(
         &self,
         connection: &Arc<Connection>,
-        local: &mut ConnectionState,
+        local: &mut RemotingConnectionState,
         out: &mut BytesMut,
     ) {
-        send_message::finish(&self.services.state, connection, local, out);
+        send_message::finish(&self.broker_context.state, connection, local, out);
         local.config = None;
         local.topics = None;
-        local.scratch.release_large();
+        local.put_buffers.release_large();
     }
 
-    fn closed(&self, connection: &Arc<Connection>, _local: &mut ConnectionState) {
-        client_manage::connection_closed(&self.services.state, connection.id());
+    fn closed(&self, connection: &Arc<Connection>, _local: &mut RemotingConnectionState) {
+        client_manage::connection_closed(&self.broker_context.state, connection.id());
     }
 }
 
@@ -318,7 +318,7 @@ fn dispatch(
     if let Err(refused) = route.check(broker) {
         return refused.write(request, out);
     }
-    let level = route.wait_for_metadata.then(|| {
+    let level = route.waits_for_durable_metadata.then(|| {
         if route.master_only {
             MetadataAckLevel::Durable(broker.log_end())
         } else {
@@ -377,7 +377,10 @@ fn dispatch(
     }
 }
 
-fn reply_to(request: &impl ResponseCorrelation, response: RequestHandlerResult) -> RemotingCommand {
+fn reply_to(
+    request: &impl RequestCorrelationFields,
+    response: RequestHandlerResult,
+) -> RemotingCommand {
     response
         .unwrap_or_else(RemotingCommand::from)
         .reply_to(request)
@@ -432,7 +435,7 @@ fn serve_blocking(
     };
     let asking = Arc::clone(connection);
     let memory = broker.node.memory.clone();
-    let taken = broker.pools.blocking.run(move || {
+    let taken = broker.pools.admin_requests.run(move || {
         let _in_flight = in_flight;
         let response = within_budget(&memory, route, serve(&command));
         asking.send(&reply_to(&command, response));
@@ -454,9 +457,9 @@ fn reserve_memory(
     let weight = (request.frame_len + fields).max(MIN_REQUEST_WEIGHT);
     memory.requests.try_reserve_spare(weight).or_else(|| {
         if route.may_use_reserve() {
-            memory.reserve.try_reserve(weight)
+            memory.request_overflow.try_reserve(weight)
         } else {
-            memory.reserve.try_reserve_spare(weight)
+            memory.request_overflow.try_reserve_spare(weight)
         }
     })
 }

@@ -16,12 +16,12 @@ use broker_core::ack::{PendingSendAck, SendAckPayload};
 use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{MAX_BATCH, PopBatchId};
 use broker_core::pop::record::PopLeaseRecordWriter;
-use broker_core::pop::{PopQueueId, PopTopicKind};
+use broker_core::pop::{PopQueueId, PopSourceTopicKind};
 use broker_core::quota::ConnectionQuotaPermits;
 use bytes::{Bytes, BytesMut};
 use config::broker::BrokerConfig;
 use protocol::body::BatchAckMessageRequestBody;
-use protocol::command::OwnedResponseCorrelation;
+use protocol::command::OwnedRequestCorrelationFields;
 use protocol::header::{
     AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
     NotificationRequestHeader, NotificationResponseHeader, PeekMessageRequestHeader,
@@ -34,12 +34,12 @@ use remoting::Connection;
 use remoting::server::RemotingRequestView;
 use tokio::time::Instant;
 
-use super::deferred::{self, DeferredRequestContext};
+use super::deferred::{self, DeferredResponseContext};
 use super::handler::{RequestError, RequestHandlerResult};
-use super::{BACKPRESSURE_PAUSE, ConnectionState, MIN_REQUEST_WEIGHT};
+use super::{BACKPRESSURE_PAUSE, MIN_REQUEST_WEIGHT, RemotingConnectionState};
 use crate::authorization::{Authorized, Principal};
-use crate::pop::consume_request::ConsumePermissionCheck;
-use crate::pop::leases::{self, InvisibleTime, PoppedMessageId};
+use crate::pop::consume_request::ConsumeAuthorizationRequest;
+use crate::pop::leases::{self, InvisibleTimeChange, PoppedMessageId};
 use crate::pop::pop_request::{
     self, PopOptions, handle, job, on_master, revive_queue_id, topic_of,
 };
@@ -64,7 +64,7 @@ pub(super) fn pop(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     principal: &Principal,
-    local: &mut ConnectionState,
+    local: &mut RemotingConnectionState,
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
@@ -75,7 +75,7 @@ pub(super) fn pop(
     }
     let config = local.config.get_or_insert_with(|| broker.node.config());
     let checked = read_header(request).and_then(|(header, lite_client)| {
-        let from = (connection.id(), &local.quota_slots);
+        let from = (connection.id(), &local.quota_permits);
         check(
             broker,
             config,
@@ -89,17 +89,21 @@ pub(super) fn pop(
         Ok(checked) => checked,
         Err(refused) => return refused.write(request, out),
     };
-    let asked = DeferredRequestContext::of(request);
+    let asked = DeferredResponseContext::of(request);
     match pop::attempt(broker, &job) {
         PopAttemptOutcome::Popped(popped) => {
-            let target = popped.target;
-            let payload =
-                SendAckPayload::Frame(Box::new(pop_response(broker, &job, *popped, &asked.reply)));
-            local.needs_log_write = true;
+            let target = popped.durability;
+            let payload = SendAckPayload::Frame(Box::new(pop_response(
+                broker,
+                &job,
+                *popped,
+                &asked.correlation,
+            )));
+            local.needs_commit_log_write = true;
             local.pending_acks.push(asked.pending(payload, target));
         }
         PopAttemptOutcome::Refused(refused) => refused.write(request, out),
-        PopAttemptOutcome::Nothing if poll.is_zero() && broker.leases.is_loaded() => {
+        PopAttemptOutcome::Nothing if poll.is_zero() && broker.pop_leases.is_loaded() => {
             empty_response(&job, response_code::POLLING_TIMEOUT)
                 .reply_to(request)
                 .encode(out);
@@ -109,7 +113,7 @@ pub(super) fn pop(
         | PopAttemptOutcome::Disk(_)
         | PopAttemptOutcome::Memory(_) => {
             let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
-            let deadline = asked.received + poll;
+            let deadline = asked.received_at + poll;
             runtime::task::spawn(async move {
                 wait(&broker, &connection, Arc::new(job), &asked, deadline).await;
             });
@@ -121,7 +125,7 @@ async fn wait(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     job: Arc<ValidatedPopRequest>,
-    asked: &DeferredRequestContext,
+    asked: &DeferredResponseContext,
     deadline: Instant,
 ) {
     let popped = pop::pop(broker, &job, deadline, || connection.is_open()).await;
@@ -130,20 +134,24 @@ async fn wait(
             return pop::release_undelivered(broker, &job, &popped);
         }
         Ok(popped) => {
-            let target = popped.target;
-            let payload =
-                SendAckPayload::Frame(Box::new(pop_response(broker, &job, popped, &asked.reply)));
+            let target = popped.durability;
+            let payload = SendAckPayload::Frame(Box::new(pop_response(
+                broker,
+                &job,
+                popped,
+                &asked.correlation,
+            )));
             let pending = asked.pending(payload, target);
             return deferred::respond(broker, connection, pending);
         }
         Err(EmptyPopReason::Refused(refused)) => {
-            connection.send(&RemotingCommand::from(refused).reply_to(&asked.reply));
+            connection.send(&RemotingCommand::from(refused).reply_to(&asked.correlation));
             return;
         }
         Err(EmptyPopReason::Nothing) => response_code::POLLING_TIMEOUT,
         Err(EmptyPopReason::TooMany) => response_code::POLLING_FULL,
     };
-    connection.send(&empty_response(&job, code).reply_to(&asked.reply));
+    connection.send(&empty_response(&job, code).reply_to(&asked.correlation));
 }
 
 /// The header of a pop. One from lite topics is an ordered pop that also names its client.
@@ -182,7 +190,7 @@ fn check(
     let code = lite_client_id.map_or(request_code::POP_MESSAGE, |_| {
         request_code::POP_LITE_MESSAGE
     });
-    let request = principal.authorize(ConsumePermissionCheck::new(code, group, topic))?;
+    let request = principal.authorize(ConsumeAuthorizationRequest::new(code, group, topic))?;
     let now = broker.node.clock.now_ms();
     let is_late = header.born_time > 0
         && header.born_time.saturating_add(header.poll_time) < now.saturating_sub(TOO_LATE_MS);
@@ -209,15 +217,15 @@ fn check(
         queue_id: header.queue_id,
         max_count: header.max_msg_nums,
         invisible_ms: header.invisible_time,
-        filter: (
+        filter_type_and_expression: (
             header.exp_type.as_deref().unwrap_or_default(),
             header.exp.as_deref().unwrap_or_default(),
         ),
-        starts_from_last: header.init_mode == FROM_LAST,
+        new_group_starts_from_last: header.init_mode == FROM_LAST,
         order_attempt_id: order.then(|| header.attempt_id.as_deref().unwrap_or_default().into()),
         connection_id,
         lite_client_id,
-        quota_slots,
+        quota_permits: quota_slots,
     };
     let job = pop_request::validate(broker, config, &request, options)?;
     let poll = Duration::from_millis(u64::try_from(header.poll_time).unwrap_or(0));
@@ -248,11 +256,11 @@ fn pop_response(
     broker: &BrokerState,
     job: &ValidatedPopRequest,
     popped: PopResult,
-    reply: &OwnedResponseCorrelation,
+    reply: &OwnedRequestCorrelationFields,
 ) -> Bytes {
     let (mut starts, mut offsets, mut counts) = (String::new(), String::new(), String::new());
     for part in &popped.batches {
-        if job.lite.is_some() {
+        if job.lite_client.is_some() {
             push_lite_repeats(&mut counts, part);
             continue;
         }
@@ -276,11 +284,11 @@ fn pop_response(
         invisible_time: job.invisible_ms,
         revive_qid: revive_queue_id(job),
         rest_num: popped.rest_num,
-        start_offset_info: job.lite.is_none().then_some(starts),
-        msg_offset_info: job.lite.is_none().then_some(offsets),
+        start_offset_info: job.lite_client.is_none().then_some(starts),
+        msg_offset_info: job.lite_client.is_none().then_some(offsets),
         order_count_info: Some(counts).filter(|counts| !counts.is_empty()),
     };
-    let is_retry = |part: &PoppedQueueBatch| part.queue.topic_kind != PopTopicKind::Topic;
+    let is_retry = |part: &PoppedQueueBatch| part.queue.topic_kind != PopSourceTopicKind::Topic;
     let body: Bytes = if popped.batches.iter().any(is_retry) {
         under_original_topic(broker, job, &popped).into()
     } else {
@@ -328,8 +336,8 @@ fn under_original_topic(
 ) -> Vec<u8> {
     let mut body = Vec::with_capacity(popped.records.len() + 1024);
     for part in &popped.batches {
-        let bytes = &popped.records[part.record_range.clone()];
-        if part.queue.topic_kind == PopTopicKind::Topic {
+        let bytes = &popped.records[part.record_byte_range.clone()];
+        if part.queue.topic_kind == PopSourceTopicKind::Topic {
             body.extend_from_slice(bytes);
             continue;
         }
@@ -358,16 +366,19 @@ fn under_original_topic(
 }
 
 /// An authorized group and topic whose leases are changed, and the lite topic that has them.
-type AuthorizedPopLeaseTarget = (Authorized<ConsumePermissionCheck<'static>>, Option<String>);
+type AuthorizedPopGroupAndTopic = (
+    Authorized<ConsumeAuthorizationRequest<'static>>,
+    Option<String>,
+);
 
 /// A request that changes leases.
-enum PopLeaseOperation {
-    Acknowledge(Vec<(AuthorizedPopLeaseTarget, Vec<PoppedMessageId>)>),
+enum AckOrChangeInvisibleRequest {
+    Acknowledge(Vec<(AuthorizedPopGroupAndTopic, Vec<PoppedMessageId>)>),
     /// With the new invisible time, and the revive queue of the handle.
     Extend(
-        AuthorizedPopLeaseTarget,
+        AuthorizedPopGroupAndTopic,
         PoppedMessageId,
-        InvisibleTime,
+        InvisibleTimeChange,
         i32,
     ),
 }
@@ -376,7 +387,7 @@ enum PopLeaseOperation {
 #[derive(Default)]
 pub(super) struct PendingPopLeaseChanges {
     writer: PopLeaseRecordWriter,
-    responses: Vec<(DeferredRequestContext, SendAckPayload)>,
+    responses: Vec<(DeferredResponseContext, SendAckPayload)>,
 }
 
 /// Serves ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME. [`finish`] stores the
@@ -385,7 +396,7 @@ pub(super) fn change_leases(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     principal: &Principal,
-    local: &mut ConnectionState,
+    local: &mut RemotingConnectionState,
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
@@ -396,11 +407,11 @@ pub(super) fn change_leases(
             return super::respond_inline(&lease_refusal(code, refused).reply_to(request), out);
         }
     };
-    let asked = DeferredRequestContext::of(request);
-    if broker.leases.is_loaded() {
-        let payload = work.execute(broker, &asked.reply, &mut local.lease_changes.writer);
+    let asked = DeferredResponseContext::of(request);
+    if broker.pop_leases.is_loaded() {
+        let payload = work.execute(broker, &asked.correlation, &mut local.lease_changes.writer);
         local.lease_changes.responses.push((asked, payload));
-        local.needs_log_write = true;
+        local.needs_commit_log_write = true;
         local.has_deferred_responses = true;
         return;
     }
@@ -414,7 +425,7 @@ pub(super) fn change_leases(
         let _memory = memory;
         leases::loaded(&broker).await;
         let mut changed = PendingPopLeaseChanges::default();
-        let payload = work.execute(&broker, &asked.reply, &mut changed.writer);
+        let payload = work.execute(&broker, &asked.correlation, &mut changed.writer);
         changed.responses.push((asked, payload));
         let mut out = BytesMut::new();
         let mut pending = Vec::new();
@@ -450,11 +461,11 @@ pub(super) fn finish(
     let stored = leases::store_for_response(broker, &mut changed.writer);
     for (asked, payload) in changed.responses.drain(..) {
         match &stored {
-            Ok(_) if asked.reply.oneway => {}
+            Ok(_) if asked.correlation.oneway => {}
             Ok(target) => pending.push(asked.pending(payload, *target)),
             Err(refused) => {
                 let refused = RemotingCommand::from(refused.clone());
-                super::respond_inline(&refused.reply_to(&asked.reply), out);
+                super::respond_inline(&refused.reply_to(&asked.correlation), out);
             }
         }
     }
@@ -478,7 +489,7 @@ fn read_work(
     broker: &BrokerState,
     principal: &Principal,
     request: &RemotingRequestView<'_>,
-) -> Result<PopLeaseOperation, RequestError> {
+) -> Result<AckOrChangeInvisibleRequest, RequestError> {
     let code = request.header.code;
     let (group, stored, queue_id, offset, text, lite_topic, time) = match code {
         request_code::ACK_MESSAGE => {
@@ -495,9 +506,9 @@ fn read_work(
         }
         request_code::CHANGE_MESSAGE_INVISIBLETIME => {
             let h: ChangeInvisibleTimeRequestHeader = request.header.header()?;
-            let time = Some(InvisibleTime {
-                ms: h.invisible_time,
-                is_suspended: h.suspend.unwrap_or(false),
+            let time = Some(InvisibleTimeChange {
+                duration_ms: h.invisible_time,
+                keeps_reconsume_times: h.suspend.unwrap_or(false),
             });
             (
                 h.consumer_group,
@@ -510,19 +521,19 @@ fn read_work(
             )
         }
         _ => {
-            let work = PopLeaseOperation::Acknowledge(batch(principal, request.body)?);
+            let work = AckOrChangeInvisibleRequest::Acknowledge(batch(principal, request.body)?);
             return on_master(broker).map(|()| work);
         }
     };
     let handle = text.parse::<ReceiptHandle>();
     let topic_kind = handle
         .as_ref()
-        .map_or(PopTopicKind::Topic, |handle| handle.queue.topic_kind);
+        .map_or(PopSourceTopicKind::Topic, |handle| handle.queue.topic_kind);
     let original = topic_kind
         .original(&group, &stored)
         .unwrap_or(&stored)
         .to_owned();
-    let owner = principal.authorize(ConsumePermissionCheck::new(code, group, original))?;
+    let owner = principal.authorize(ConsumeAuthorizationRequest::new(code, group, original))?;
     on_master(broker)?;
     let lite_topic = lite_topic.filter(|name| !name.is_empty());
     if lite_topic.is_some() {
@@ -549,8 +560,10 @@ fn read_work(
         offset,
     };
     Ok(match time {
-        Some(time) => PopLeaseOperation::Extend(owner, message, time, handle.revive_queue_id),
-        None => PopLeaseOperation::Acknowledge(vec![(owner, vec![message])]),
+        Some(time) => {
+            AckOrChangeInvisibleRequest::Extend(owner, message, time, handle.revive_queue_id)
+        }
+        None => AckOrChangeInvisibleRequest::Acknowledge(vec![(owner, vec![message])]),
     })
 }
 
@@ -587,7 +600,7 @@ fn check_place(
 fn batch(
     principal: &Principal,
     body: &[u8],
-) -> Result<Vec<(AuthorizedPopLeaseTarget, Vec<PoppedMessageId>)>, RequestError> {
+) -> Result<Vec<(AuthorizedPopGroupAndTopic, Vec<PoppedMessageId>)>, RequestError> {
     let body: BatchAckMessageRequestBody = json::from_slice(body).map_err(|error| {
         RequestError::system_error(format!("the acknowledgements cannot be read: {error}"))
     })?;
@@ -597,9 +610,9 @@ fn batch(
     let (mut all, mut bytes) = (Vec::new(), 0);
     for ack in body.acks {
         let topic_kind = match &*ack.retry {
-            "1" => PopTopicKind::Retry,
-            "2" => PopTopicKind::RetryV2,
-            _ => PopTopicKind::Topic,
+            "1" => PopSourceTopicKind::Retry,
+            "2" => PopSourceTopicKind::RetryV2,
+            _ => PopSourceTopicKind::Topic,
         };
         let bits = STANDARD.decode(&ack.bit_set).map_err(|_| {
             RequestError::system_error(format!("{:?} is no set of bits in base64", ack.bit_set))
@@ -621,14 +634,14 @@ fn batch(
             offset: batch.start_offset.saturating_add(at as i64),
         };
         let code = request_code::BATCH_ACK_MESSAGE;
-        let owner = principal.authorize(ConsumePermissionCheck::new(
+        let owner = principal.authorize(ConsumeAuthorizationRequest::new(
             code,
             ack.consumer_group,
             ack.topic,
         ))?;
         let set = (0..bits.len().saturating_mul(8).min(MAX_BITS)).filter(is_set);
         let messages: Vec<_> = set.map(message).collect();
-        bytes += size_of::<AuthorizedPopLeaseTarget>() + size_of_val(&*messages);
+        bytes += size_of::<AuthorizedPopGroupAndTopic>() + size_of_val(&*messages);
         if bytes > MAX_BATCH_ACK_BYTES {
             let remark = "too many acknowledgements in one request";
             return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
@@ -638,7 +651,7 @@ fn batch(
     Ok(all)
 }
 
-impl PopLeaseOperation {
+impl AckOrChangeInvisibleRequest {
     /// Its memory besides the names, which are as long as in the request.
     fn heap_bytes(&self) -> usize {
         let Self::Acknowledge(all) = self else {
@@ -653,7 +666,7 @@ impl PopLeaseOperation {
     fn execute(
         &self,
         broker: &BrokerState,
-        reply: &OwnedResponseCorrelation,
+        reply: &OwnedRequestCorrelationFields,
         writer: &mut PopLeaseRecordWriter,
     ) -> SendAckPayload {
         match self {
@@ -672,7 +685,7 @@ impl PopLeaseOperation {
                 let now = || broker.node.clock.now_ms();
                 let header = ChangeInvisibleTimeResponseHeader {
                     pop_time: new.map_or_else(now, |id| id.pop_time),
-                    invisible_time: time.ms,
+                    invisible_time: time.duration_ms,
                     revive_qid: *revive_queue_id,
                 };
                 let response = RemotingCommand::response(response_code::SUCCESS)
@@ -694,7 +707,8 @@ pub(crate) fn peek_message(
     let header: PeekMessageRequestHeader = request.header()?;
     let (group, topic) = (&*header.consumer_group, &*header.topic);
     let config = broker.node.config();
-    let request = principal.authorize(ConsumePermissionCheck::new(request.code, group, topic))?;
+    let request =
+        principal.authorize(ConsumeAuthorizationRequest::new(request.code, group, topic))?;
     let mut job = job(broker, &config, &request, header.queue_id, None)?;
     job.max_count = usize::try_from(header.max_msg_nums).unwrap_or(0);
     let (found, rest) = pop::peek(broker, &job);
@@ -724,7 +738,7 @@ pub(super) async fn notification(
     let order = header.order.unwrap_or(false);
     let attempt = order.then(|| header.attempt_id.as_deref().unwrap_or_default().into());
     let config = broker.node.config();
-    let request = principal.authorize(ConsumePermissionCheck::new(code, group, topic))?;
+    let request = principal.authorize(ConsumeAuthorizationRequest::new(code, group, topic))?;
     let mut job = job(&broker, &config, &request, header.queue_id, attempt)?;
     if let (Some(kind), Some(expression)) = (&header.exp_type, &header.exp) {
         pop_request::set_filter(&broker, &config, &mut job, (kind, expression))?;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::access::AclActionSet;
 use protocol::body::GetConsumerStatusBody;
-use protocol::json::{self, JsonQueueKeyStyle};
+use protocol::json::{self, MessageQueueJsonKeyStyle};
 use protocol::message::MessageId;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{Connection, InvokeError};
@@ -53,7 +53,7 @@ pub(crate) async fn consume_message_directly(
     let id = request.text("msgId")?;
     let offset = MessageId::parse(id)
         .ok_or_else(|| RequestError::system_error(format!("the message id {id} cannot be read")))?
-        .offset;
+        .phy_offset;
     let (state, needs) = (Arc::clone(&broker), (request.code, AclActionSet::SUB));
     let group = request.text("consumerGroup")?.to_owned();
     let members = broker.clients.consumers.group(&group);
@@ -194,7 +194,10 @@ pub(crate) async fn get_consumer_status(
                 .insert(client_id.to_string(), response.message_queue_table);
         }
     }
-    let text = json::to_vec(&status, JsonQueueKeyStyle::for_language(request.language));
+    let text = json::to_vec(
+        &status,
+        MessageQueueJsonKeyStyle::for_language(request.language),
+    );
     Ok(RemotingCommand::response(response_code::SUCCESS).with_body(text))
 }
 

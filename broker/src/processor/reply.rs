@@ -51,7 +51,7 @@ pub(crate) async fn send_reply_message(
     let Some(topic) = broker.metadata.topics.get(&header.topic) else {
         return Err(RequestError::topic_absent(&header.topic));
     };
-    if !topic.may_be_sent_to || !perm::is_writable(topic.config.perm) {
+    if !topic.accepts_client_sends || !perm::is_writable(topic.config.perm) {
         return Err(RequestError::new(
             response_code::NO_PERMISSION,
             format!("the topic[{}] sending message is forbidden", header.topic),
@@ -190,14 +190,14 @@ async fn push(
 }
 
 /// What another master has done with a reply.
-enum ForwardedReplyOutcome {
+enum ReplyMessageForwardOutcome {
     Pushed,
     PushFailed(RequestError),
     /// It does not know the producer, or has refused the request.
     NotAttempted,
 }
 
-impl ForwardedReplyOutcome {
+impl ReplyMessageForwardOutcome {
     /// An unknown producer and a failed push differ only in the remark (upstream
     /// `ReplyMessageProcessor.pushReplyMessage`).
     fn decode(response: RemotingCommand) -> Self {
@@ -234,16 +234,16 @@ async fn forward(
         };
         let passed = forwarded_request(request);
         let Ok(response) = broker
-            .master_client
+            .other_masters_client
             .invoke(address, passed, FORWARD_TIMEOUT)
             .await
         else {
             continue;
         };
-        match ForwardedReplyOutcome::decode(response) {
-            ForwardedReplyOutcome::Pushed => return Some(Ok(())),
-            ForwardedReplyOutcome::PushFailed(error) => return Some(Err(error)),
-            ForwardedReplyOutcome::NotAttempted => {}
+        match ReplyMessageForwardOutcome::decode(response) {
+            ReplyMessageForwardOutcome::Pushed => return Some(Ok(())),
+            ReplyMessageForwardOutcome::PushFailed(error) => return Some(Err(error)),
+            ReplyMessageForwardOutcome::NotAttempted => {}
         }
     }
     None
@@ -268,21 +268,21 @@ fn store(
     header.reconsume_times = reply.reconsume_times.unwrap_or(0);
     header.properties = EscapedHeaderText::plain(reply.properties.as_deref()?.as_bytes());
     let sent = ProducerSendRequest {
-        code: request.code,
+        request_code: request.code,
         header: &header,
         body: &request.body,
-        batch: false,
+        is_batch: false,
         uses_max_reconsume_times: false,
-        in_flight_bytes: 0,
-        quota_slots: &ConnectionQuotaPermits::default(),
-        pacing: SendThrottleMode::DelayedResponse,
+        connection_in_flight_bytes: 0,
+        quota_permits: &ConnectionQuotaPermits::default(),
+        throttle_mode: SendThrottleMode::DelayedResponse,
     };
     let appender = MessageAppender {
         broker,
         config: &broker.node.config(),
-        table: &broker.metadata.topics.table(),
+        topics: &broker.metadata.topics.table(),
     };
-    let epoch = broker.acks.epoch();
+    let epoch = broker.pending_send_acks.epoch();
     let sent = principal.authorize(sent).ok()?;
     let stored = appender.put(&mut PutMessageBuffers::default(), &sent);
     let AppendedMessage {
@@ -295,7 +295,7 @@ fn store(
     broker.store.drive();
     let id = MessageId {
         host: broker.node.store_host(),
-        offset: i64::try_from(appended.phy_offset).ok()?,
+        phy_offset: i64::try_from(appended.phy_offset).ok()?,
     };
     broker
         .wait_written(appended.end_phy_offset, epoch)

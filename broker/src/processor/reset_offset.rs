@@ -12,7 +12,7 @@ use broker_core::metadata::topic::Topic;
 use protocol::body::{
     MessageQueue, MessageQueueForC, MessageQueueMap, ResetOffsetBody, ResetOffsetBodyForC,
 };
-use protocol::json::{self, JsonQueueKeyStyle};
+use protocol::json::{self, MessageQueueJsonKeyStyle};
 use protocol::{CustomHeaderError, LanguageCode, RemotingCommand, request_code, response_code};
 use store::{BoundaryType, ReadError};
 
@@ -49,7 +49,7 @@ pub(crate) fn reset_offset(
     Ok(
         RemotingCommand::response(response_code::SUCCESS).with_body(json::to_vec(
             &body,
-            JsonQueueKeyStyle::for_language(request.language),
+            MessageQueueJsonKeyStyle::for_language(request.language),
         )),
     )
 }
@@ -196,13 +196,13 @@ fn body_for(language: LanguageCode, targets: &ResetOffsetTable) -> Vec<u8> {
         let body = ResetOffsetBodyForC {
             offset_table: targets.iter().map(entry).collect(),
         };
-        return json::to_vec(&body, JsonQueueKeyStyle::Escaped);
+        return json::to_vec(&body, MessageQueueJsonKeyStyle::Escaped);
     }
     json::to_vec(
         &ResetOffsetBody {
             offset_table: targets.clone(),
         },
-        JsonQueueKeyStyle::for_language(language),
+        MessageQueueJsonKeyStyle::for_language(language),
     )
 }
 

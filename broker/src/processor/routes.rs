@@ -24,7 +24,7 @@ use super::{
 };
 use crate::authorization::Principal;
 use crate::context::BrokerContext;
-use crate::forward::ForwardPolicy;
+use crate::forward::ForwardToMasterPolicy;
 use crate::replication::ha::{metadata_sync, peer};
 
 /// A response that is computed asynchronously.
@@ -64,12 +64,12 @@ pub(super) struct RequestDispatchEntry {
     pub(super) handler: RequestCodeHandler,
     pub(super) master_only: bool,
     /// When another member forwards it to the master, in a group that elects its master.
-    pub(super) forward: Option<ForwardPolicy>,
+    pub(super) forward: Option<ForwardToMasterPolicy>,
     /// Whether a successful response promises that a topic or group exists or is deleted. Such a
     /// response waits until the change is on disk, or committed by a dledger group, and until the
     /// name servers know it. Upstream does the same: a consumer asks for the route of its retry
     /// topic right after its heartbeat.
-    pub(super) wait_for_metadata: bool,
+    pub(super) waits_for_durable_metadata: bool,
     /// Who may send the request, if access control is on.
     permission: RequiredPermission,
 }
@@ -81,7 +81,7 @@ impl RequestDispatchEntry {
             handler,
             master_only: false,
             forward: None,
-            wait_for_metadata: false,
+            waits_for_durable_metadata: false,
             permission: RequiredPermission::SUPER_USER,
         }
     }
@@ -136,11 +136,11 @@ impl RequestDispatchEntry {
     const fn on_master(self) -> Self {
         Self {
             master_only: true,
-            ..self.forward(ForwardPolicy::Always)
+            ..self.forward(ForwardToMasterPolicy::Always)
         }
     }
 
-    const fn forward(self, policy: ForwardPolicy) -> Self {
+    const fn forward(self, policy: ForwardToMasterPolicy) -> Self {
         Self {
             forward: Some(policy),
             ..self
@@ -149,7 +149,7 @@ impl RequestDispatchEntry {
 
     const fn wait_for_metadata(self) -> Self {
         Self {
-            wait_for_metadata: true,
+            waits_for_durable_metadata: true,
             ..self
         }
     }
@@ -158,7 +158,7 @@ impl RequestDispatchEntry {
         Self { permission, ..self }
     }
 
-    /// Whether the request may use all of [`memory::MemoryBudget::reserve`].
+    /// Whether the request may use all of [`memory::MemoryBudget::request_overflow`].
     pub(super) fn may_use_reserve(&self) -> bool {
         self.permission.may_use_reserve()
     }
@@ -201,7 +201,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         code::CONSUMER_SEND_MSG_BACK,
         send_back::consumer_send_msg_back,
     )
-    .forward(ForwardPolicy::Always),
+    .forward(ForwardToMasterPolicy::Always),
     RequestDispatchEntry::authorizing(
         code::RESUME_CHECK_HALF_MESSAGE,
         transaction::resume_check_half_message,
@@ -222,45 +222,45 @@ const ROUTES: &[RequestDispatchEntry] = &[
         code::GET_CONSUMER_LIST_BY_GROUP,
         consumer_manage::get_consumer_list_by_group,
     )
-    .forward(ForwardPolicy::IfReachable)
+    .forward(ForwardToMasterPolicy::IfReachable)
     .needs(RequiredPermission::group(A::SUB.or(A::GET))),
     RequestDispatchEntry::blocking(
         code::QUERY_CONSUMER_OFFSET,
         consumer_manage::query_consumer_offset,
     )
-    .forward(ForwardPolicy::AfterHandover)
+    .forward(ForwardToMasterPolicy::AfterHandover)
     .needs(RequiredPermission::both(A::SUB.or(A::GET))),
     RequestDispatchEntry::inline(
         code::UPDATE_CONSUMER_OFFSET,
         consumer_manage::update_consumer_offset,
     )
-    .forward(ForwardPolicy::AfterHandover)
+    .forward(ForwardToMasterPolicy::AfterHandover)
     .needs(RequiredPermission::both(A::SUB.or(A::UPDATE))),
     RequestDispatchEntry::blocking(
         code::SEARCH_OFFSET_BY_TIMESTAMP,
         consumer_manage::search_offset_by_timestamp,
     )
-    .forward(ForwardPolicy::IfUndecided)
+    .forward(ForwardToMasterPolicy::IfUndecided)
     .needs(RequiredPermission::topic(A::GET)),
     RequestDispatchEntry::inline(code::GET_MAX_OFFSET, consumer_manage::get_max_offset)
-        .forward(ForwardPolicy::IfUndecided)
+        .forward(ForwardToMasterPolicy::IfUndecided)
         .needs(RequiredPermission::topic(A::GET)),
     RequestDispatchEntry::inline(code::GET_MIN_OFFSET, consumer_manage::get_min_offset)
-        .forward(ForwardPolicy::IfUndecided)
+        .forward(ForwardToMasterPolicy::IfUndecided)
         .needs(RequiredPermission::topic(A::GET)),
     RequestDispatchEntry::blocking(
         code::GET_EARLIEST_MSG_STORETIME,
         consumer_manage::get_earliest_msg_storetime,
     )
-    .forward(ForwardPolicy::IfUndecided)
+    .forward(ForwardToMasterPolicy::IfUndecided)
     .needs(RequiredPermission::topic(A::GET)),
     RequestDispatchEntry::relay(code::LOCK_BATCH_MQ, |b, _, r| {
         Box::pin(consumer_manage::lock_batch_mq(b, r))
     })
-    .forward(ForwardPolicy::Always)
+    .forward(ForwardToMasterPolicy::Always)
     .needs(RequiredPermission::both(A::SUB).in_body(access::of_lock)),
     RequestDispatchEntry::inline(code::UNLOCK_BATCH_MQ, consumer_manage::unlock_batch_mq)
-        .forward(ForwardPolicy::Always)
+        .forward(ForwardToMasterPolicy::Always)
         .needs(RequiredPermission::both(A::SUB).in_body(access::of_lock)),
     RequestDispatchEntry::inline(
         code::UPDATE_AND_CREATE_TOPIC,
@@ -281,10 +281,10 @@ const ROUTES: &[RequestDispatchEntry] = &[
             .admin_only(),
     ),
     RequestDispatchEntry::blocking(code::DELETE_TOPIC_IN_BROKER, topics::delete_topic)
-        .forward(ForwardPolicy::Always)
+        .forward(ForwardToMasterPolicy::Always)
         .needs(RequiredPermission::topic(A::DELETE).admin_only()),
     RequestDispatchEntry::blocking(code::DELETE_TOPIC_IN_BROKER_LIST, topics::delete_topic_list)
-        .forward(ForwardPolicy::Always)
+        .forward(ForwardToMasterPolicy::Always)
         .needs(
             RequiredPermission::topic(A::DELETE)
                 .in_body(access::of_deleted_topics)
@@ -425,12 +425,12 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::relay(code::SEND_REPLY_MESSAGE, |b, from, r| {
         Box::pin(reply::send_reply_message(b, from, r))
     })
-    .forward(ForwardPolicy::Always)
+    .forward(ForwardToMasterPolicy::Always)
     .needs(RequiredPermission::topic(A::PUB)),
     RequestDispatchEntry::relay(code::SEND_REPLY_MESSAGE_V2, |b, from, r| {
         Box::pin(reply::send_reply_message(b, from, r))
     })
-    .forward(ForwardPolicy::Always)
+    .forward(ForwardToMasterPolicy::Always)
     .needs(RequiredPermission::topic(A::PUB)),
     RequestDispatchEntry::relay(code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, |b, _, r| {
         Box::pin(relay::get_consumer_status(b, r))
@@ -538,7 +538,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::relay(code::RECALL_MESSAGE, |b, from, r| {
         Box::pin(recall::recall_message(b, from, r))
     })
-    .forward(ForwardPolicy::Always)
+    .forward(ForwardToMasterPolicy::Always)
     .needs(RequiredPermission::TYPED),
     RequestDispatchEntry::inline(
         code::NOTIFY_MIN_BROKER_ID_CHANGE,
@@ -596,7 +596,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::relay(code::QUERY_ASSIGNMENT, |b, _, r| {
         Box::pin(assignment::query_assignment(b, r))
     })
-    .forward(ForwardPolicy::IfReachable)
+    .forward(ForwardToMasterPolicy::IfReachable)
     .needs(RequiredPermission::both(A::SUB).in_body(access::of_assignment)),
     RequestDispatchEntry::blocking(
         code::SET_MESSAGE_REQUEST_MODE,
@@ -605,17 +605,17 @@ const ROUTES: &[RequestDispatchEntry] = &[
     .on_master()
     .needs(RequiredPermission::cluster(A::UPDATE)),
     RequestDispatchEntry::authorizing(code::PEEK_MESSAGE, pop::peek_message)
-        .forward(ForwardPolicy::Read),
+        .forward(ForwardToMasterPolicy::Read),
     RequestDispatchEntry::relay(code::NOTIFICATION, |b, from, r| {
         Box::pin(pop::notification(b, from, r))
     })
-    .forward(ForwardPolicy::Read)
+    .forward(ForwardToMasterPolicy::Read)
     .needs(RequiredPermission::TYPED),
     RequestDispatchEntry::new(
         code::LITE_SUBSCRIPTION_CTL,
         RequestCodeHandler::Subscribing(lite_subscription::change_lite_subscriptions),
     )
-    .forward(ForwardPolicy::Always)
+    .forward(ForwardToMasterPolicy::Always)
     .needs(RequiredPermission::TYPED),
     RequestDispatchEntry::blocking(code::GET_BROKER_LITE_INFO, lite_info::get_broker_lite_info)
         .needs(RequiredPermission::cluster(A::GET)),
@@ -627,16 +627,16 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::blocking(code::GET_LITE_TOPIC_INFO, lite_info::get_lite_topic_info)
         .needs(RequiredPermission::topic(A::GET)),
     RequestDispatchEntry::blocking(code::GET_LITE_CLIENT_INFO, lite_info::get_lite_client_info)
-        .forward(ForwardPolicy::IfReachable)
+        .forward(ForwardToMasterPolicy::IfReachable)
         .needs(RequiredPermission::both(A::GET)),
     RequestDispatchEntry::blocking(code::GET_LITE_GROUP_INFO, lite_info::get_lite_group_info)
-        .forward(ForwardPolicy::IfReachable)
+        .forward(ForwardToMasterPolicy::IfReachable)
         .needs(RequiredPermission::group(A::GET)),
     RequestDispatchEntry::blocking(
         code::TRIGGER_LITE_DISPATCH,
         lite_info::trigger_lite_dispatch,
     )
-    .forward(ForwardPolicy::Always)
+    .forward(ForwardToMasterPolicy::Always)
     .needs(RequiredPermission::group(A::SUB)),
     RequestDispatchEntry::inline(code::POLLING_INFO, pop::polling_info)
         .needs(RequiredPermission::both(A::GET)),
@@ -692,11 +692,11 @@ mod tests {
     use std::collections::HashSet;
     use std::sync::atomic::Ordering;
 
-    use broker_core::access::users::User;
+    use broker_core::access::users::AclUser;
 
     use super::*;
     use crate::authorization::Authorizer;
-    use crate::processor::{ConnectionState, RequestDispatcher};
+    use crate::processor::{RemotingConnectionState, RequestDispatcher};
 
     /// What the reference says about requests with accounts of `plain_acl.yml`: `T` a permission on
     /// the topic is needed, `G` one on the group, nothing a valid signature. All others are only
@@ -809,12 +809,12 @@ mod tests {
             let settings = crate::BrokerSettings::new(config).unwrap();
             let running = crate::Broker::start(settings).await.unwrap();
             let dispatcher = Arc::new(RequestDispatcher {
-                services: Arc::new(BrokerContext {
+                broker_context: Arc::new(BrokerContext {
                     state: Arc::clone(&running.state),
                     dledger: std::sync::OnceLock::new(),
                 }),
                 authorizer: Authorizer::of(&running.state),
-                vip_channel: false,
+                is_vip_channel: false,
             });
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
@@ -859,7 +859,7 @@ mod tests {
                 };
                 credentials.sign(&mut command);
             }
-            let (before, mut local) = (self.refusals(), ConnectionState::default());
+            let (before, mut local) = (self.refusals(), RemotingConnectionState::default());
             // The second decision may use what was remembered of the first.
             for _ in 0..2 {
                 if is_typed {
@@ -877,7 +877,7 @@ mod tests {
             refused == 0
         }
 
-        fn check(&self, command: &RemotingCommand, local: &mut ConnectionState) {
+        fn check(&self, command: &RemotingCommand, local: &mut RemotingConnectionState) {
             let here = "10.0.0.1:1".parse().unwrap();
             let frame = command.to_frame();
             let (kind, header, body) = protocol::frame::split_frame(&frame[4..]).unwrap();
@@ -982,19 +982,19 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn users_may_do_what_upstream_allows_with_named_exceptions() {
         let recorded = include_str!("../../tests/upstream/decisions-5.3.3.txt");
-        let mut users = vec![User::administrator(
+        let mut users = vec![AclUser::administrator(
             requests::ADMINISTRATOR,
             requests::PASSWORD,
         )];
         users.extend(requests::users().into_iter().map(|(info, acl)| {
-            let user = User::create(&info).unwrap();
+            let user = AclUser::create(&info).unwrap();
             user.granted(&acl.policies).unwrap()
         }));
         let broker = GuardedBroker::start(|config| {
             (config.authentication_enabled, config.authorization_enabled) = (true, true);
             config.broker_cluster_name = requests::CLUSTER.to_owned();
             let first = r#"{"username":"first","password":"of-the-cluster"}"#;
-            config.init_authentication_user = ::config::key::Redacted(first.to_owned());
+            config.init_authentication_user = ::config::key::RedactedString(first.to_owned());
         })
         .await;
         broker

@@ -145,20 +145,20 @@ fn table(context: &BrokerContext) -> BTreeMap<String, String> {
     let midnight_totals = stats.midnight_totals();
     put(
         "msgPutTotalYesterdayMorning",
-        midnight_totals.put_yesterday.to_string(),
+        midnight_totals.put_total_yesterday_morning.to_string(),
     );
     put(
         "msgPutTotalTodayMorning",
-        midnight_totals.put_today.to_string(),
+        midnight_totals.put_total_today_morning.to_string(),
     );
     put("msgPutTotalTodayNow", times.to_string());
     put(
         "msgGetTotalYesterdayMorning",
-        midnight_totals.get_yesterday.to_string(),
+        midnight_totals.get_total_yesterday_morning.to_string(),
     );
     put(
         "msgGetTotalTodayMorning",
-        midnight_totals.get_today.to_string(),
+        midnight_totals.get_total_today_morning.to_string(),
     );
     put("msgGetTotalTodayNow", stats.get_total().to_string());
 

@@ -17,7 +17,7 @@ use remoting::Connection;
 use remoting::server::RemotingRequestView;
 
 use super::handler::RequestError;
-use super::{ConnectionState, pop};
+use super::{RemotingConnectionState, pop};
 use crate::append::group_commit::{self, SendAckWriter};
 use crate::append::static_topics::translate_send;
 use crate::authorization::Principal;
@@ -25,7 +25,7 @@ use crate::send::put::{
     AppendedMessage, MessageAppender, ProducerSendRequest, ResolvedTopic,
     TransactionOrRecallHandle, wait_for_new_topic,
 };
-use crate::send::quotas::{SendRefusedOrThrottled, SendThrottleMode};
+use crate::send::quotas::{SendNotAppendedReason, SendThrottleMode};
 
 /// First client version whose `maxReconsumeTimes` is used (V3_4_9).
 const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
@@ -35,7 +35,7 @@ pub(super) fn send(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     principal: &Principal,
-    local: &mut ConnectionState,
+    local: &mut RemotingConnectionState,
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
@@ -46,28 +46,28 @@ pub(super) fn send(
         .topics
         .take()
         .unwrap_or_else(|| broker.metadata.topics.snapshot());
-    let epoch = broker.acks.epoch();
+    let epoch = broker.pending_send_acks.epoch();
     let putter = MessageAppender {
         broker,
         config: &config,
-        table: &table,
+        topics: &table,
     };
     let mut logical_queue = None;
     let stored = SendHeader::parse(&request.header)
-        .map_err(|error| SendRefusedOrThrottled::Refused(RequestError::from(error)))
+        .map_err(|error| SendNotAppendedReason::Refused(RequestError::from(error)))
         .and_then(|mut header| {
             if table.has_static_topics() {
                 logical_queue = translate_send(&table, request, &mut header)?;
             }
             let sent = principal.authorize(ProducerSendRequest {
-                code: request.header.code,
+                request_code: request.header.code,
                 header: &header,
                 body: request.body,
-                batch: header.batch || request.header.code == request_code::SEND_BATCH_MESSAGE,
+                is_batch: header.batch || request.header.code == request_code::SEND_BATCH_MESSAGE,
                 uses_max_reconsume_times: request.header.version >= VERSION_MAX_RECONSUME_TIMES,
-                in_flight_bytes: connection.in_flight(),
-                quota_slots: &local.quota_slots,
-                pacing: if connection.is_resumed() {
+                connection_in_flight_bytes: connection.in_flight(),
+                quota_permits: &local.quota_permits,
+                throttle_mode: if connection.is_resumed() {
                     SendThrottleMode::Resumed
                 } else if request.header.is_oneway() {
                     SendThrottleMode::Oneway
@@ -75,21 +75,21 @@ pub(super) fn send(
                     SendThrottleMode::Deferred
                 },
             })?;
-            putter.put(&mut local.scratch, &sent)
+            putter.put(&mut local.put_buffers, &sent)
         });
     let mut created = false;
     match stored {
         Ok(mut stored) => {
             stored.queue_id = logical_queue.unwrap_or(stored.queue_id);
             created = matches!(stored.topic, ResolvedTopic::Made(_));
-            local.needs_log_write = true;
+            local.needs_commit_log_write = true;
             if !request.header.is_oneway() {
                 queue_ack(local, request, stored, epoch);
             }
         }
         // Settings and topics are not kept, because they may change during the wait.
-        Err(SendRefusedOrThrottled::Deferred(delay)) => return connection.defer_request(delay),
-        Err(SendRefusedOrThrottled::Refused(refused)) => {
+        Err(SendNotAppendedReason::Deferred(delay)) => return connection.defer_request(delay),
+        Err(SendNotAppendedReason::Refused(refused)) => {
             if refused.is_not_master
                 && broker.node.elects_master()
                 && !broker.clients.forwarding.is_last_master()
@@ -110,7 +110,7 @@ pub(super) fn send(
 
 /// Keeps the response of a stored message until the message is as durable as its level requires.
 fn queue_ack(
-    local: &mut ConnectionState,
+    local: &mut RemotingConnectionState,
     request: &RemotingRequestView<'_>,
     stored: AppendedMessage<'_>,
     ack_epoch: u64,
@@ -125,11 +125,11 @@ fn queue_ack(
         None => SendAckPayload::Message,
     };
     let pending = PendingSendAck {
-        level: stored.level,
+        level: stored.ack_level,
         ack: SendAck {
             opaque: request.header.opaque,
             serialize_type: request.serialize_type,
-            code: stored.code,
+            response_code: stored.response_code,
             queue_id: stored.queue_id,
             queue_offset: appended.queue_offset,
             phy_offset: appended.phy_offset,
@@ -137,15 +137,15 @@ fn queue_ack(
             end_phy_offset: appended.end_phy_offset,
             request_bytes: request.frame_len,
             received_at: request.received,
-            ack_epoch,
+            ack_epoch_at_append: ack_epoch,
         },
     };
-    if stored.was_topic_registered {
+    if stored.was_topic_known_to_namesrv {
         local.pending_acks.push(pending);
     } else {
         local.has_deferred_responses = true;
         local
-            .awaiting_registration
+            .acks_awaiting_topic_route
             .push((pending, Arc::clone(&stored.topic)));
     }
 }
@@ -156,14 +156,14 @@ fn queue_ack(
 pub(super) fn finish(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    local: &mut ConnectionState,
+    local: &mut RemotingConnectionState,
     out: &mut BytesMut,
 ) {
-    if !std::mem::take(&mut local.needs_log_write) {
+    if !std::mem::take(&mut local.needs_commit_log_write) {
         return;
     }
     if std::mem::take(&mut local.has_deferred_responses) {
-        for (PendingSendAck { level, ack }, topic) in local.awaiting_registration.drain(..) {
+        for (PendingSendAck { level, ack }, topic) in local.acks_awaiting_topic_route.drain(..) {
             respond_when_registered(broker, connection, level, ack, topic);
         }
         pop::finish(
@@ -196,16 +196,22 @@ fn respond_when_registered(
     runtime::task::spawn(async move {
         match wait_for_new_topic(&broker, &topic).await {
             Some(topic_end) => response.end_phy_offset = response.end_phy_offset.max(topic_end),
-            None => response.code = response_code::FLUSH_DISK_TIMEOUT,
+            None => response.response_code = response_code::FLUSH_DISK_TIMEOUT,
         }
         let reached = || broker.reached(level);
-        if let Some(response) = broker.acks.wait(level, &connection, response, reached) {
+        if let Some(response) = broker
+            .pending_send_acks
+            .wait(level, &connection, response, reached)
+        {
             let mut out = BytesMut::new();
             let ids = &mut String::new();
-            broker
-                .acks
-                .encoder()
-                .write(&mut out, &response, response.code, None, ids);
+            broker.pending_send_acks.encoder().write(
+                &mut out,
+                &response,
+                response.response_code,
+                None,
+                ids,
+            );
             connection.send_encoded(&out);
             broker
                 .node
@@ -213,7 +219,7 @@ fn respond_when_registered(
                 .put_latency
                 .record(response.received_at.elapsed());
         } else if let Some(reason) = broker.store.poisoned() {
-            broker.acks.fail_all(&reason);
+            broker.pending_send_acks.fail_all(&reason);
         }
     });
 }

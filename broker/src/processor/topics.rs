@@ -292,7 +292,7 @@ pub(crate) fn get_order_queues(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     if request.flag(placement::HAS_CHANGED) {
-        broker.metadata.topics.placement_rounds.request();
+        broker.metadata.topics.order_layout_sync_tracker.request();
     }
     ok_json(&placement::own_table(broker))
 }

@@ -12,9 +12,9 @@ use protocol::message::{MessageId, MessageRecordView};
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
 
-use super::deferred::{self, DeferredRequestContext};
+use super::deferred::{self, DeferredResponseContext};
 use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, ok};
-use super::{ConnectionState, busy};
+use super::{RemotingConnectionState, busy};
 use crate::append::half_message::TransactionDecision;
 use crate::authorization::{Authorized, Principal};
 use crate::send::put::MessageAppender;
@@ -28,7 +28,7 @@ pub(super) fn end_transaction(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     principal: &Principal,
-    local: &mut ConnectionState,
+    local: &mut RemotingConnectionState,
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
@@ -43,13 +43,13 @@ pub(super) fn end_transaction(
     let appender = MessageAppender {
         broker,
         config,
-        table,
+        topics: table,
     };
-    let asked = DeferredRequestContext::of(request);
+    let asked = DeferredResponseContext::of(request);
     match end_in_memory(&appender, &ending) {
         Ok(Some(target)) => {
-            local.needs_log_write = true;
-            if !asked.reply.oneway {
+            local.needs_commit_log_write = true;
+            if !asked.correlation.oneway {
                 local
                     .pending_acks
                     .push(asked.pending(SendAckPayload::Done, target));
@@ -69,20 +69,20 @@ fn end_on_blocking_thread(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     ending: Authorized<EndTransactionRequest>,
-    asked: DeferredRequestContext,
+    asked: DeferredResponseContext,
 ) -> bool {
     let (state, connection) = (Arc::clone(broker), Arc::clone(connection));
     broker
         .pools
-        .blocking
+        .admin_requests
         .run(move || match end_from_disk(&state, &ending) {
-            Ok(_) if asked.reply.oneway => {}
+            Ok(_) if asked.correlation.oneway => {}
             Ok(target) => {
                 let pending = asked.pending(SendAckPayload::Done, target);
                 deferred::respond(&state, &connection, pending);
             }
             Err(refused) => {
-                connection.send(&RemotingCommand::from(refused).reply_to(&asked.reply));
+                connection.send(&RemotingCommand::from(refused).reply_to(&asked.correlation));
             }
         })
 }
@@ -112,7 +112,7 @@ pub(crate) fn resume_check_half_message(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let id = request.text("msgId")?;
-    let position = MessageId::parse(id).map_or(-1, |id| id.offset);
+    let position = MessageId::parse(id).map_or(-1, |id| id.phy_offset);
     let needs = (request.code, AclActionSet::UPDATE);
     let record = principal.read_message(broker, needs, None, position)?;
     let record = record
@@ -123,7 +123,7 @@ pub(crate) fn resume_check_half_message(
             "can not find message by the id {id}"
         )));
     };
-    let epoch = broker.acks.epoch();
+    let epoch = broker.pending_send_acks.epoch();
     let appended = half_queue::resume(broker, record)?;
     broker.wait_durable(appended.end_phy_offset, epoch)?;
     ok()

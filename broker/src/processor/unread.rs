@@ -12,7 +12,7 @@ use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, lite};
 
 use super::handler::{RequestError, RequestHandlerResult, ok_json};
-use crate::group_topics::{ConsumerGroupTopics, popped_topic};
+use crate::group_topics::{ConsumedTopicsSnapshot, popped_topic};
 use crate::pop::lite_lag::{LiteConsumerGroupLag, unclaimed_messages};
 
 /// Opens the queues of all topics, so it may block.
@@ -32,7 +32,7 @@ pub(crate) fn get_unread_messages(
     broker.store.load_queues(broker.store.queues().keys())?;
     let half_queue_end = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
     let by_level = broker.schedule.waiting().into_iter();
-    let delayed: i64 = by_level.map(|level| level.messages).sum();
+    let delayed: i64 = by_level.map(|level| level.message_count).sum();
     let reading = topics_by_group(broker);
     ok_json(&UnreadMessages {
         quiet_ms: broker.node.stats.idle_ms(),
@@ -52,7 +52,7 @@ fn topics_by_group(broker: &BrokerState) -> TopicsByConsumerGroup {
     groups.extend(broker.clients.consumers.all().into_keys());
     let mut reading = TopicsByConsumerGroup::new();
     for group in groups {
-        let topics = ConsumerGroupTopics::of(broker, &group).all();
+        let topics = ConsumedTopicsSnapshot::of(broker, &group).all();
         reading.insert(group, topics);
     }
     let known: BTreeSet<String> = reading.values().flatten().cloned().collect();
@@ -67,7 +67,7 @@ fn topics_by_group(broker: &BrokerState) -> TopicsByConsumerGroup {
             } else {
                 reading.keys().find(pops).map_or(rest, String::as_str)
             };
-            if ConsumerGroupTopics::of(broker, group).reads(name) {
+            if ConsumedTopicsSnapshot::of(broker, group).reads(name) {
                 let topics = reading.entry(group.to_owned()).or_default();
                 topics.insert(name.to_owned());
             }
@@ -85,13 +85,13 @@ fn by_groups(broker: &BrokerState, reading: &TopicsByConsumerGroup) -> Vec<Unrea
         // offline.
         let topics = match &members {
             Some(members) if members.has_only_broadcasting_members() => {
-                &ConsumerGroupTopics::of(broker, group).committed()
+                &ConsumedTopicsSnapshot::of(broker, group).committed()
             }
             _ => topics,
         };
         let topics = topics.iter();
         let topics = topics.filter_map(|topic| broker.metadata.topics.get(topic));
-        let lite = LiteConsumerGroupLag::of(broker, group, 0).map(|lag| lag.messages);
+        let lite = LiteConsumerGroupLag::of(broker, group, 0).map(|lag| lag.unacked_message_count);
         let messages = topics
             .map(|topic| unread_of(broker, group, &topic))
             .chain(lite)

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use broker_core::BrokerState;
-use broker_core::access::AccessDenied;
-use broker_core::access::users::{User, UserType, UserValidationError, name_of};
-use broker_core::metadata::users::UserChangeError;
+use broker_core::access::AclAccessDenied;
+use broker_core::access::users::{AclUser, AclUserType, AclUserValidationError, name_of};
+use broker_core::metadata::users::AclUserChangeError;
 use broker_core::node::role::ReplicaRole;
-use broker_core::state::{DurabilityError, MetadataAckLevel};
+use broker_core::state::{DurabilityWaitError, MetadataAckLevel};
 use protocol::body::{AclInfo, UserInfo};
 use protocol::quota::Quota;
 use protocol::{RemotingCommand, RemotingHeaderView, frame, json, request_code, response_code};
@@ -23,18 +23,18 @@ use crate::replication::ha::{metadata_sync, peer};
 /// Size of one part of the response to slaves, in bytes. The last user may exceed it.
 const USER_PAGE_BYTES: u64 = 4 * 1024 * 1024;
 
-impl From<UserChangeError> for RequestError {
-    fn from(failure: UserChangeError) -> Self {
+impl From<AclUserChangeError> for RequestError {
+    fn from(failure: AclUserChangeError) -> Self {
         match failure {
-            UserChangeError::Refused(refusal) => Self::unchanged(refusal),
+            AclUserChangeError::Refused(refusal) => Self::unchanged(refusal),
             error => Self::new(response_code::NO_PERMISSION, error.to_string()),
         }
     }
 }
 
-impl From<UserValidationError> for RequestError {
-    fn from(error: UserValidationError) -> Self {
-        UserChangeError::Invalid(error).into()
+impl From<AclUserValidationError> for RequestError {
+    fn from(error: AclUserValidationError) -> Self {
+        AclUserChangeError::Invalid(error).into()
     }
 }
 
@@ -62,7 +62,7 @@ pub(super) async fn change(
             let writer = Arc::clone(&broker.metadata.config_writer);
             let saved = runtime::task::spawn_blocking(move || writer.flush()).await;
             if !is_logged && !matches!(saved, Ok(true)) {
-                return Err(DurabilityError::Unconfirmed.into());
+                return Err(DurabilityWaitError::Unconfirmed.into());
             }
             Ok(response)
         }
@@ -118,28 +118,28 @@ fn check_rank<'a>(
     broker: &BrokerState,
     from: SocketAddr,
     request: &RemotingCommand,
-    rows: impl IntoIterator<Item = &'a User>,
-) -> Result<(), UserChangeError> {
+    rows: impl IntoIterator<Item = &'a AclUser>,
+) -> Result<(), AclUserChangeError> {
     // Before users are checked, those of the configuration are there already. Nobody else may
     // prepare a way in.
-    let raw = &broker.node.settings.raw;
+    let raw = &broker.node.settings.raw_config;
     let is_open = !raw.authentication_enabled
         && raw.init_authentication_user.0.is_empty()
         && raw.inner_client_authentication_credentials.0.is_empty();
     let mut rows = rows.into_iter();
-    if !rows.any(|user| user.user_type == UserType::Super)
+    if !rows.any(|user| user.user_type == AclUserType::Super)
         || is_open
         || is_by_super_user(broker, request)
     {
         Ok(())
     } else {
-        let error = UserChangeError::NeedsSuperUser;
+        let error = AclUserChangeError::NeedsSuperUser;
         let user = request.text_or_blank(ACCESS_KEY);
-        let denied = AccessDenied::Forbidden {
+        let denied = AclAccessDenied::Forbidden {
             user: user.to_owned(),
             missing: error.to_string(),
         };
-        broker.metadata.users.refusals.count(&denied);
+        broker.metadata.users.denial_counters.count(&denied);
         let what = (request_code::name(request.code), request.code);
         let named = request.text_or_blank("username");
         crate::authorization::audit(from, Some(user), what, named, &Err(denied));
@@ -153,16 +153,17 @@ pub(super) fn check_quota_change(
     broker: &BrokerState,
     request: &RemotingCommand,
     [before, after]: [Quota; 2],
-) -> Result<(), AccessDenied> {
-    let has_users = broker.node.settings.raw.authentication_enabled && broker.node.acl.is_none();
+) -> Result<(), AclAccessDenied> {
+    let has_users =
+        broker.node.settings.raw_config.authentication_enabled && broker.node.acl.is_none();
     if before == after || !has_users || is_by_super_user(broker, request) {
         return Ok(());
     }
-    let denied = AccessDenied::Forbidden {
+    let denied = AclAccessDenied::Forbidden {
         user: request.text_or_blank(ACCESS_KEY).to_owned(),
         missing: "only super users may change a quota, or delete what has one".to_owned(),
     };
-    broker.metadata.users.refusals.count(&denied);
+    broker.metadata.users.denial_counters.count(&denied);
     Err(denied)
 }
 
@@ -176,7 +177,7 @@ pub(super) fn create_user(
         username: request.text("username")?.to_owned(),
         ..body(request)?
     };
-    let new = User::create(&info)?;
+    let new = AclUser::create(&info)?;
     let name = new.username.clone();
     broker.metadata.users.change(&name, |old| {
         check_rank(broker, from, request, old.into_iter().chain([&new]))?;
@@ -184,7 +185,7 @@ pub(super) fn create_user(
         match old {
             // It may be the same request again, see `change`.
             Some(old) if old.info(true) == new.info(true) => Ok(Some(old.clone())),
-            Some(_) => Err(UserChangeError::AlreadyExists(name.clone())),
+            Some(_) => Err(AclUserChangeError::AlreadyExists(name.clone())),
             None => Ok(Some(new)),
         }
     })?;
@@ -248,10 +249,10 @@ pub(super) fn revoke(
 fn edit(
     broker: &BrokerState,
     name: &str,
-    make: impl FnOnce(&User) -> Result<User, UserChangeError>,
+    make: impl FnOnce(&AclUser) -> Result<AclUser, AclUserChangeError>,
 ) -> RequestHandlerResult {
     broker.metadata.users.change(name, |old| {
-        let old = old.ok_or_else(|| UserChangeError::NotFound(name.to_owned()))?;
+        let old = old.ok_or_else(|| AclUserChangeError::NotFound(name.to_owned()))?;
         make(old).map(Some)
     })?;
     ok()
@@ -300,7 +301,7 @@ pub(super) fn get_acl(
         .metadata
         .users
         .find(name)
-        .ok_or_else(|| UserChangeError::NotFound(name.to_owned()))?;
+        .ok_or_else(|| AclUserChangeError::NotFound(name.to_owned()))?;
     account.user.acl("").map_or_else(ok, |acl| ok_json(&acl))
 }
 

@@ -27,7 +27,7 @@ use protocol::constants::MASTER_ID;
 use protocol::pull::{PullResponse, encode_pull_response};
 use protocol::{RemotingCommand, response_code};
 use remoting::Connection;
-use remoting::connection::LargeResponsePermit;
+use remoting::connection::LargeResponseQueuePermit;
 use store::{
     GetMessageRequest, GetMessageResult, GetMessageStatus, MessageFilter, NonBlockingGetOutcome,
 };
@@ -43,7 +43,7 @@ const MAX_MEMORY_WAIT: Duration = Duration::from_secs(20);
 
 /// What a pull has got by waiting for room.
 struct PullResponseMemoryPermit {
-    turn: LargeResponsePermit,
+    large_response_permit: LargeResponseQueuePermit,
     memory: MemoryReservation,
 }
 
@@ -64,7 +64,7 @@ thread_local! {
 struct PullResponseHeaderBuffer {
     bytes: BytesMut,
     /// Its length without the digits of the numbers that differ from response to response.
-    fixed_len: usize,
+    len_without_variable_digits: usize,
 }
 
 /// Digits of the request number and of the next, lowest and highest offset in the header of a
@@ -90,9 +90,12 @@ struct PullResponseFrameWriter<'o> {
 impl<'o> PullResponseFrameWriter<'o> {
     fn begin(out: &'o mut BytesMut, job: &ValidatedPullRequest) -> Self {
         let (min, max) = (job.queue.min_offset(), job.queue.max_offset());
-        let next = job.offset.saturating_add(job.max_count.into()).min(max);
-        let header =
-            HEADER.with_borrow(|header| header.fixed_len) + digits(job.opaque, [next, min, max]);
+        let next = job
+            .queue_offset
+            .saturating_add(job.max_message_count.into())
+            .min(max);
+        let header = HEADER.with_borrow(|header| header.len_without_variable_digits)
+            + digits(job.opaque, [next, min, max]);
         let frame_start = out.len();
         let records_start = frame_start + header;
         out.resize(records_start, 0);
@@ -123,24 +126,29 @@ impl<'o> PullResponseFrameWriter<'o> {
 
     fn finish(self, response: &PullResponse<'_>) {
         let len = self.records_len();
-        HEADER.with_borrow_mut(|PullResponseHeaderBuffer { bytes, fixed_len }| {
-            bytes.clear();
-            encode_pull_response(bytes, response, len);
-            let offsets = [
-                response.next_begin_offset,
-                response.min_offset,
-                response.max_offset,
-            ];
-            *fixed_len = bytes.len().saturating_sub(digits(response.opaque, offsets));
-            let records = self.frame_start + bytes.len();
-            if records != self.records_start {
-                self.out.resize(records.max(self.records_start) + len, 0);
-                self.out
-                    .copy_within(self.records_start..self.records_start + len, records);
-                self.out.truncate(records + len);
-            }
-            self.out[self.frame_start..records].copy_from_slice(bytes);
-        });
+        HEADER.with_borrow_mut(
+            |PullResponseHeaderBuffer {
+                 bytes,
+                 len_without_variable_digits: fixed_len,
+             }| {
+                bytes.clear();
+                encode_pull_response(bytes, response, len);
+                let offsets = [
+                    response.next_begin_offset,
+                    response.min_offset,
+                    response.max_offset,
+                ];
+                *fixed_len = bytes.len().saturating_sub(digits(response.opaque, offsets));
+                let records = self.frame_start + bytes.len();
+                if records != self.records_start {
+                    self.out.resize(records.max(self.records_start) + len, 0);
+                    self.out
+                        .copy_within(self.records_start..self.records_start + len, records);
+                    self.out.truncate(records + len);
+                }
+                self.out[self.frame_start..records].copy_from_slice(bytes);
+            },
+        );
     }
 }
 
@@ -188,7 +196,7 @@ pub(crate) fn wake(broker: &Arc<BrokerState>, topic: &str, queue_id: i32) {
 /// Retries pulls on a thread that may block, because many of them would delay the caller.
 pub(crate) fn resume_on_blocking_pool(broker: &Arc<BrokerState>, woken: Vec<SuspendedPull>) {
     let state = Arc::clone(broker);
-    let runtime = broker.pools.blocking.runtime();
+    let runtime = broker.pools.admin_requests.runtime();
     runtime.spawn_blocking(move || resume(&state, woken));
 }
 
@@ -231,7 +239,7 @@ fn exceeds_cold_read_limit(broker: &BrokerState, job: &ValidatedPullRequest) -> 
             .cold_reads
             .is_over_limit(&job.group, cold_read_limits(&config), now)
         && broker
-            .is_in_memory(job.topic.name(), job.queue.queue_id(), job.offset)
+            .is_in_memory(job.topic.name(), job.queue.queue_id(), job.queue_offset)
             .is_ok_and(|found| found == Some(false))
 }
 
@@ -244,7 +252,7 @@ fn throttle(
 ) {
     let members = broker.clients.consumers.group(&job.group);
     let is_push = members.is_some_and(|members| !members.is_pull());
-    let permit = Arc::clone(&broker.cold_reads.waiting_pulls).try_acquire_owned();
+    let permit = Arc::clone(&broker.cold_reads.waiting_pull_permits).try_acquire_owned();
     let permit = match permit {
         Ok(permit) if !is_push => permit,
         _ => {
@@ -256,9 +264,9 @@ fn throttle(
             return;
         }
     };
-    job.max_count = 1;
+    job.max_message_count = 1;
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
-    let runtime = broker.pools.blocking.runtime().clone();
+    let runtime = broker.pools.admin_requests.runtime().clone();
     runtime.spawn(async move {
         tokio::time::sleep(COLD_PAUSE).await;
         drop(permit);
@@ -277,15 +285,18 @@ fn wait_for_room(
     mut job: ValidatedPullRequest,
     bytes: usize,
 ) {
-    let permit = Arc::clone(&broker.pools.waiting_pulls).try_acquire_owned();
+    let permit = Arc::clone(&broker.pools.waiting_pull_permits).try_acquire_owned();
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
-    let runtime = broker.pools.blocking.runtime().clone();
+    let runtime = broker.pools.admin_requests.runtime().clone();
     runtime.spawn(async move {
         let room = async {
             let _permit = permit.ok()?;
             let turn = connection.response_turn().await?;
             let memory = broker.node.memory.responses.reserve(bytes).await;
-            Some(PullResponseMemoryPermit { turn, memory })
+            Some(PullResponseMemoryPermit {
+                large_response_permit: turn,
+                memory,
+            })
         };
         if let Ok(Some(room)) = tokio::time::timeout(MAX_MEMORY_WAIT, room).await {
             job.max_bytes = job.max_bytes.min(bytes);
@@ -361,24 +372,24 @@ fn read_from_disk(
         let took = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         reader.node.stats.get_time(took);
         if result.suggest_pulling_from_slave
-            && result.count > 0
+            && result.message_count > 0
             && reader.node.config().cold_data_flow_control_enable
         {
             let clock = &reader.node.clock;
             let (now, now_ms) = (clock.monotonic(), clock.now_ms());
-            reader.cold_reads.add(&job.group, result.bytes, now, now_ms);
+            reader.cold_reads.add(&job.group, result.total_bytes, now, now_ms);
         }
         let first_new = outlived_log(&job, &result)
             .then(|| reader.store.first_offset_since_promotion(&job.queue));
         if let Some(Err(_)) = first_new {
             result.status = GetMessageStatus::ServiceNotAvailable;
-            result.next_begin_offset = job.offset;
+            result.next_begin_offset = job.queue_offset;
         } else if let Some(Ok(Some(next))) = first_new {
             tracing::warn!(
                 group = &*job.group,
                 topic = job.topic.name(),
                 queue_id = job.queue.queue_id(),
-                offset = job.offset,
+                offset = job.queue_offset,
                 next,
                 "a consumer had read further than the log goes; it continues with the first message since this master took over"
             );
@@ -444,7 +455,7 @@ fn run(
 /// sends it to the end of the queue, past the messages that came since
 /// (`DefaultMessageStore.getMessage`).
 fn outlived_log(job: &ValidatedPullRequest, result: &GetMessageResult) -> bool {
-    job.has_committed_past_end && result.status == GetMessageStatus::OffsetOverflowBadly
+    job.has_committed_past_queue_end && result.status == GetMessageStatus::OffsetOverflowBadly
 }
 
 /// Response code and remark of a store's status (upstream `PullMessageProcessor`).
@@ -481,7 +492,7 @@ fn code(result: &GetMessageResult, requested: i64) -> (i32, &'static str) {
 
 /// The fields of a pull's response, without the messages.
 #[derive(Debug, PartialEq, Eq)]
-struct PullResponseFields {
+struct PullResponseHeaderFields {
     code: i32,
     remark: &'static str,
     suggested_broker_id: i64,
@@ -492,10 +503,10 @@ fn verdict(
     broker: &BrokerState,
     job: &ValidatedPullRequest,
     result: &GetMessageResult,
-) -> PullResponseFields {
-    let (code, remark) = code(result, job.offset);
+) -> PullResponseHeaderFields {
+    let (code, remark) = code(result, job.queue_offset);
     let lags = result.suggest_pulling_from_slave;
-    let verdict = PullResponseFields {
+    let verdict = PullResponseHeaderFields {
         code,
         remark,
         suggested_broker_id: if lags {
@@ -509,12 +520,14 @@ fn verdict(
         ReplicaRole::Slave => on_a_slave(
             verdict,
             result,
-            job.offset,
+            job.queue_offset,
             broker.metadata_sync.is_master_reachable(),
             broker.node.config().offset_check_in_slave,
         ),
-        _ if verdict.next_begin_offset < job.offset && may_have_read_elsewhere(broker, job) => {
-            on_a_slave(verdict, result, job.offset, false, false)
+        _ if verdict.next_begin_offset < job.queue_offset
+            && may_have_read_elsewhere(broker, job) =>
+        {
+            on_a_slave(verdict, result, job.queue_offset, false, false)
         }
         _ => verdict,
     }
@@ -524,7 +537,7 @@ fn verdict(
 /// shows committed messages sooner.
 #[cold]
 fn may_have_read_elsewhere(broker: &BrokerState, job: &ValidatedPullRequest) -> bool {
-    crate::forward::may_be_replaced(broker) || job.offset <= job.queue.end_offset()
+    crate::forward::may_be_replaced(broker) || job.queue_offset <= job.queue.end_offset()
 }
 
 /// Adapts a response for a slave.
@@ -537,12 +550,12 @@ fn may_have_read_elsewhere(broker: &BrokerState, job: &ValidatedPullRequest) -> 
 /// copy may start later. So the slave does not correct offsets, unless `checks` is set (upstream
 /// `nextOffsetCorrection`).
 fn on_a_slave(
-    verdict: PullResponseFields,
+    verdict: PullResponseHeaderFields,
     result: &GetMessageResult,
     requested: i64,
     master_answers: bool,
     checks: bool,
-) -> PullResponseFields {
+) -> PullResponseHeaderFields {
     let outside = matches!(
         result.status,
         GetMessageStatus::OffsetTooSmall
@@ -560,7 +573,7 @@ fn on_a_slave(
             GetMessageStatus::Found => verdict.code,
             _ => response_code::PULL_RETRY_IMMEDIATELY,
         };
-        return PullResponseFields {
+        return PullResponseHeaderFields {
             code,
             suggested_broker_id: MASTER_ID,
             next_begin_offset,
@@ -570,7 +583,7 @@ fn on_a_slave(
     // The slave may receive the missing messages later, so the pull waits as it does at the end of
     // a queue.
     let waits = outside && !checks && result.status != GetMessageStatus::OffsetTooSmall;
-    PullResponseFields {
+    PullResponseHeaderFields {
         code: if waits {
             response_code::PULL_NOT_FOUND
         } else {
@@ -599,12 +612,14 @@ fn answer(
     if needs_no_room && room.is_none() {
         return draft.finish(&count_response(broker, &job, result, bytes));
     }
-    let (turn, granted) = room.map(|room| (room.turn, room.memory)).unzip();
+    let (turn, granted) = room
+        .map(|room| (room.large_response_permit, room.memory))
+        .unzip();
     let Some(_turn) = turn.or_else(|| connection.try_response_turn()) else {
         draft.discard();
         return wait_for_room(broker, connection, job, bytes);
     };
-    let shared = &broker.pools.shared_records;
+    let shared = &broker.pools.shared_response_buffers;
     let key = (Arc::as_ptr(&job.queue) as usize, result.next_begin_offset);
     let records = if let Some(records) = shared.find(&key, &draft.out[draft.records_start..]) {
         draft.discard();
@@ -631,21 +646,21 @@ fn count_response(
     result: &GetMessageResult,
     bytes: usize,
 ) -> PullResponse<'static> {
-    let PullResponseFields {
+    let PullResponseHeaderFields {
         code,
         remark,
         suggested_broker_id,
         next_begin_offset,
     } = verdict(broker, job, result);
-    if result.count > 0 {
+    if result.message_count > 0 {
         broker.node.stats.get(
             &job.topic.group_stats(&broker.node.stats, &job.group),
-            u64::from(result.count),
+            u64::from(result.message_count),
             bytes as u64,
         );
         let now = || broker.node.clock.monotonic();
         job.quotas()
-            .charge_poll((result.count.into(), bytes as u64), now);
+            .charge_poll((result.message_count.into(), bytes as u64), now);
         broker.metadata.offsets.commit_pull_offset(
             &job.group,
             job.topic.name(),

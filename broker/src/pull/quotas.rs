@@ -30,7 +30,7 @@ pub(crate) fn serve_pull(
         let max_delay = job.suspend_timeout.unwrap_or_default().max(MAX_DELAY);
         delay = quotas.admit_poll(max_delay, broker.node.clock.monotonic())?;
         let messages = u32::try_from(quotas.limit(QuotaKind::MessagesOut)).unwrap_or(u32::MAX);
-        job.max_count = job.max_count.min(messages);
+        job.max_message_count = job.max_message_count.min(messages);
         job.max_bytes = job.max_bytes.min(quotas.limit(QuotaKind::BytesOut));
     }
     if delay.is_zero() {

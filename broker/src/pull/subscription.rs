@@ -40,13 +40,13 @@ const MAX_SUSPEND_AFTER_SKIPPED: Duration = Duration::from_secs(1);
 pub(crate) const READ_FORBIDDEN_BIT: u32 = 2;
 
 struct PullRequest<'a> {
-    code: i32,
+    request_code: i32,
     header: PullHeader<'a>,
 }
 
 impl AccessControlledRequest for PullRequest<'_> {
     fn code(&self) -> i32 {
-        self.code
+        self.request_code
     }
 
     fn resources(&self) -> AclResources<'_> {
@@ -64,7 +64,7 @@ pub(crate) fn check(
     request: &RemotingRequestView<'_>,
 ) -> Result<ValidatedPullRequest, RequestError> {
     let pull = principal.authorize(PullRequest {
-        code: request.header.code,
+        request_code: request.header.code,
         header: PullHeader::parse(&request.header)?,
     })?;
     let header = &pull.header;
@@ -206,9 +206,9 @@ pub(crate) fn check(
         group: group.into(),
         queue,
         topic,
-        offset: header.queue_offset,
-        has_committed_past_end,
-        max_count: u32::try_from(header.max_msg_nums).unwrap_or(0),
+        queue_offset: header.queue_offset,
+        has_committed_past_queue_end: has_committed_past_end,
+        max_message_count: u32::try_from(header.max_msg_nums).unwrap_or(0),
         max_bytes: header
             .max_msg_bytes
             .and_then(|b| usize::try_from(b).ok())
@@ -219,7 +219,7 @@ pub(crate) fn check(
         suspend_timeout: suspend.filter(|s| !full && !s.is_zero()),
         suggested_broker_ids,
         user_quota: None,
-        quota_slots: None,
+        quota_permits: None,
     })
 }
 

@@ -31,7 +31,7 @@ pub(crate) struct MessageQueryByTag<'a> {
 /// A queue whose entries are read from its end.
 struct TagSearchCursor {
     queue_id: i32,
-    unread_offsets: Range<i64>,
+    unscanned_queue_offsets: Range<i64>,
     /// The unread entries lie before this position of the log.
     end_phy_offset: i64,
 }
@@ -45,7 +45,7 @@ impl MessageQueryByTag<'_> {
         let mut candidates = BinaryHeap::new();
         let (mut found, mut bytes, mut read) = (Vec::new(), 0, 0);
         loop {
-            cursors.retain(|cursor| !cursor.unread_offsets.is_empty());
+            cursors.retain(|cursor| !cursor.unscanned_queue_offsets.is_empty());
             let newest = cursors
                 .iter_mut()
                 .max_by_key(|cursor| cursor.end_phy_offset);
@@ -71,11 +71,12 @@ impl MessageQueryByTag<'_> {
             if read >= MAX_UNITS {
                 return Ok((!found.is_empty()).then_some(found));
             }
-            let from = (cursor.unread_offsets.end - UNITS).max(cursor.unread_offsets.start);
-            let count = cursor.unread_offsets.end - from;
+            let from = (cursor.unscanned_queue_offsets.end - UNITS)
+                .max(cursor.unscanned_queue_offsets.start);
+            let count = cursor.unscanned_queue_offsets.end - from;
             let wanted = usize::try_from(count).unwrap_or(0);
             let units = store.query_consume_queue(self.topic, cursor.queue_id, from, wanted)?;
-            cursor.unread_offsets.end = from;
+            cursor.unscanned_queue_offsets.end = from;
             read += count;
             // Retention may have moved the queue's start, and so the entries, since the last step.
             let known = cursor.end_phy_offset;
@@ -97,7 +98,7 @@ impl MessageQueryByTag<'_> {
                 |time| store.offset_by_time(self.topic, queue_id, time, BoundaryType::Lower);
             Ok(TagSearchCursor {
                 queue_id,
-                unread_offsets: offset(*self.store_time_ms.start())?
+                unscanned_queue_offsets: offset(*self.store_time_ms.start())?
                     ..offset(self.store_time_ms.end().saturating_add(1))?,
                 end_phy_offset: i64::MAX,
             })

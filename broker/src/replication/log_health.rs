@@ -17,7 +17,7 @@ pub(crate) struct CommitLogHealthSample {
     /// False while the disk is full.
     pub(crate) writable: bool,
     /// Whether the log is below its own limits and accepts appends.
-    pub(crate) has_room: bool,
+    pub(crate) is_below_append_limits: bool,
     pub(crate) written_offset: u64,
     pub(crate) flushed_offset: u64,
 }
@@ -26,7 +26,7 @@ impl CommitLogHealthSample {
     pub(crate) fn of(store: &MessageStore) -> Self {
         Self {
             writable: store.writable().is_ok(),
-            has_room: store.has_capacity(1),
+            is_below_append_limits: store.has_capacity(1),
             written_offset: store.written_offset(),
             flushed_offset: store.flushed_offset(),
         }
@@ -36,7 +36,7 @@ impl CommitLogHealthSample {
 /// Decides whether the log accepts appends, and since when.
 pub(crate) struct CommitLogHealthMonitor {
     /// The longest time until written data is flushed.
-    flush_due_after: Duration,
+    max_flush_delay: Duration,
     /// A log that has accepted nothing for this long counts as full.
     stall_timeout: Duration,
     full_since: Option<Instant>,
@@ -46,9 +46,9 @@ pub(crate) struct CommitLogHealthMonitor {
 
 impl CommitLogHealthMonitor {
     pub(crate) fn new(settings: &BrokerSettings, now: Instant) -> Self {
-        let thorough = settings.raw.flush_commit_log_thorough_interval;
+        let thorough = settings.raw_config.flush_commit_log_thorough_interval;
         Self {
-            flush_due_after: Duration::from_millis(u64::try_from(thorough).unwrap_or(0)),
+            max_flush_delay: Duration::from_millis(u64::try_from(thorough).unwrap_or(0)),
             stall_timeout: stall_timeout(settings.election_timeout.duration()),
             full_since: None,
             flushed_offset: 0,
@@ -60,7 +60,7 @@ impl CommitLogHealthMonitor {
     /// limit of its own, because its disk is slower than its senders, it usually accepts appends
     /// again in a moment. If its background flushes hang, it will soon accept none.
     pub(crate) fn accepts_appends(&mut self, log: CommitLogHealthSample, now: Instant) -> bool {
-        self.full_since = if log.has_room {
+        self.full_since = if log.is_below_append_limits {
             None
         } else {
             self.full_since.or(Some(now))
@@ -72,7 +72,7 @@ impl CommitLogHealthMonitor {
             && self
                 .full_since
                 .is_none_or(|since| now - since < self.stall_timeout)
-            && now - self.flushed_at < self.flush_due_after + FLUSH_STALL
+            && now - self.flushed_at < self.max_flush_delay + FLUSH_STALL
     }
 }
 
@@ -95,7 +95,7 @@ mod tests {
     fn log(written_offset: u64, flushed_offset: u64) -> CommitLogHealthSample {
         CommitLogHealthSample {
             writable: true,
-            has_room: true,
+            is_below_append_limits: true,
             written_offset,
             flushed_offset,
         }
@@ -112,7 +112,7 @@ mod tests {
         assert!(!room.accepts_appends(full, now));
         assert!(room.accepts_appends(log(9, 9), now));
         let bounded = CommitLogHealthSample {
-            has_room: false,
+            is_below_append_limits: false,
             ..log(9, 9)
         };
         assert!(room.accepts_appends(bounded, now));

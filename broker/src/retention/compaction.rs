@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::service::{NextServiceStep, Service, ServiceSignal};
+use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
 use broker_core::stored_message::copy_of;
 use protocol::message::MessageRecordView;
 use runtime::sync::Mutex;
-use store::{CompactionScan, ConsumeQueue, NewestRecordOfKey, PutError, error_chain};
+use store::{CompactionKeyNewestRecord, ConsumeQueue, PutError, TopicCompactionScan, error_chain};
 
 use crate::append::properties::{LIGHT_QUEUE_PROPERTIES, remove_properties};
 
@@ -61,11 +61,11 @@ enum CompactionError {
 
 /// The part of the log that may be deleted.
 #[derive(Clone, Copy, Debug, Default)]
-struct DeletableCommitLogRange {
+struct DeletableCommitLogPrefix {
     end_phy_offset: u64,
     /// `Store::truncation_count` at that time. If visible records were cut off later, newer records
     /// of some keys may be gone.
-    truncation_count: u64,
+    store_truncation_count: u64,
 }
 
 /// How much deletions gain while the disk is short of space.
@@ -98,16 +98,16 @@ impl CompactionLowYieldBackoff {
 
 #[derive(Debug, Default)]
 struct CompactionProgress {
-    deletable: DeletableCommitLogRange,
+    deletable: DeletableCommitLogPrefix,
     /// The end of a file that should be deleted.
-    expiring_log_end: Option<u64>,
+    expiring_file_end_phy_offset: Option<u64>,
 }
 
 /// The thread that prepares the log's oldest files for deletion.
 pub(crate) struct CompactionService {
     state: Arc<BrokerState>,
     progress: Mutex<CompactionProgress>,
-    signal: Arc<ServiceSignal>,
+    signal: Arc<ServiceWakeupSignal>,
     /// Bytes that were copied since the start.
     copied_bytes: AtomicU64,
     low_yield_backoff: Mutex<CompactionLowYieldBackoff>,
@@ -116,16 +116,16 @@ pub(crate) struct CompactionService {
 struct CompactionWorker(Arc<CompactionService>);
 
 impl Service for CompactionWorker {
-    fn signal(&self) -> &Arc<ServiceSignal> {
+    fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.0.signal
     }
 
-    fn step(&mut self) -> NextServiceStep {
+    fn step(&mut self) -> ServiceNextStepSchedule {
         self.0.step();
         // A slave's wait for its master may have consumed the wake-up.
-        match self.0.progress.lock().expiring_log_end {
-            Some(_) => NextServiceStep::Again,
-            None => NextServiceStep::Idle,
+        match self.0.progress.lock().expiring_file_end_phy_offset {
+            Some(_) => ServiceNextStepSchedule::Again,
+            None => ServiceNextStepSchedule::Idle,
         }
     }
 }
@@ -154,14 +154,14 @@ impl CompactionService {
             return true;
         }
         let mut progress = self.progress.lock();
-        let DeletableCommitLogRange {
+        let DeletableCommitLogPrefix {
             end_phy_offset,
-            truncation_count,
+            store_truncation_count: truncation_count,
         } = progress.deletable;
         if end_phy_offset >= log.end && truncation_count == self.state.store.truncation_count() {
             return true;
         }
-        progress.expiring_log_end = Some(log.end);
+        progress.expiring_file_end_phy_offset = Some(log.end);
         self.signal.wake();
         false
     }
@@ -172,7 +172,7 @@ impl CompactionService {
 
     /// Prepares the file that retention has asked for, if any.
     fn step(&self) {
-        let Some(wanted) = self.progress.lock().expiring_log_end.take() else {
+        let Some(wanted) = self.progress.lock().expiring_file_end_phy_offset.take() else {
             return;
         };
         match self.release(wanted) {
@@ -192,7 +192,7 @@ impl CompactionService {
 
     /// Makes sure that each key with a record below the result has a newer one behind it, or is
     /// deleted. `wanted` is the least result.
-    fn release(&self, wanted: u64) -> Result<DeletableCommitLogRange, CompactionError> {
+    fn release(&self, wanted: u64) -> Result<DeletableCommitLogPrefix, CompactionError> {
         let BrokerState {
             store,
             metadata,
@@ -229,9 +229,9 @@ impl CompactionService {
         }
         // The newer records must be on disk before the older ones go.
         if store.wait_flushed(store.confirm_offset(), SYNC_TIMEOUT) {
-            Ok(DeletableCommitLogRange {
+            Ok(DeletableCommitLogPrefix {
                 end_phy_offset,
-                truncation_count,
+                store_truncation_count: truncation_count,
             })
         } else {
             Err(CompactionError::NotSynced)
@@ -244,7 +244,11 @@ impl CompactionService {
         wanted: u64,
         below: u64,
     ) -> Result<u64, CompactionError> {
-        let BrokerState { store, acks, .. } = &*self.state;
+        let BrokerState {
+            store,
+            pending_send_acks: acks,
+            ..
+        } = &*self.state;
         let mut from = queue.min_offset();
         loop {
             let epoch = acks.epoch();
@@ -293,7 +297,7 @@ impl CompactionService {
     /// On a slave that lacks its master's copies. Returns false if it has to give up.
     fn wait_for_master(&self) -> bool {
         // Without threads, nothing arrives during a step.
-        if !self.state.store.config().background_threads {
+        if !self.state.store.config().spawns_background_threads {
             return false;
         }
         self.signal.wait(Some(POLL_INTERVAL));
@@ -304,7 +308,7 @@ impl CompactionService {
     fn copy(
         &self,
         queue: &Arc<ConsumeQueue>,
-        newest: &CompactionScan<'_>,
+        newest: &TopicCompactionScan<'_>,
         epoch: u64,
     ) -> Result<(), CompactionError> {
         let records = newest.to_copy();
@@ -344,8 +348,8 @@ impl CompactionService {
     fn append(
         &self,
         queue: &Arc<ConsumeQueue>,
-        newest: &CompactionScan<'_>,
-        mut records: Vec<(NewestRecordOfKey, MessageRecordView<'_>)>,
+        newest: &TopicCompactionScan<'_>,
+        mut records: Vec<(CompactionKeyNewestRecord, MessageRecordView<'_>)>,
     ) -> Result<u64, CompactionError> {
         let store = &self.state.store;
         let mut tries = 0;
@@ -390,9 +394,9 @@ impl CompactionService {
 }
 
 /// The number of these records that are copied together, at least one.
-fn batch_len(records: &[NewestRecordOfKey]) -> usize {
+fn batch_len(records: &[CompactionKeyNewestRecord]) -> usize {
     let mut bytes = 0;
-    let fits = |record: &&NewestRecordOfKey| {
+    let fits = |record: &&CompactionKeyNewestRecord| {
         bytes += u64::from(record.size);
         bytes <= BATCH_BYTES
     };

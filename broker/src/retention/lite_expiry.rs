@@ -18,25 +18,25 @@ const REMOVALS_PER_STEP: usize = 8192;
 #[derive(Default)]
 pub(crate) struct LiteTopicExpiryScanner {
     /// Since when this master has served consumers, on the monotonic clock.
-    serves_since: Option<Duration>,
+    serving_consumers_since: Option<Duration>,
     /// When the last search began, on the monotonic clock.
     last_scan_at: Option<Duration>,
     /// The parents that this search has not finished, each with its cursor.
-    parent_cursors: Vec<(String, usize)>,
+    scan_cursors_by_parent_topic: Vec<(String, usize)>,
     /// Records that are appended, and whose queues may still have offsets and leases.
     removals: Vec<PendingLightQueueRemoval>,
     /// When they were appended.
-    ack_epoch: u64,
+    pending_ack_table_epoch: u64,
 }
 
 impl LiteTopicExpiryScanner {
     /// Does a limited part of the work, and never waits for the log.
     pub(crate) fn step(&mut self, broker: &BrokerState) {
-        let ack_epoch = broker.acks.epoch();
-        if !broker.state_log.is_writer() || ack_epoch != self.ack_epoch {
+        let ack_epoch = broker.pending_send_acks.epoch();
+        if !broker.state_log.is_writer() || ack_epoch != self.pending_ack_table_epoch {
             // Queues whose removal is not finished continue with their old offsets.
             *self = Self {
-                ack_epoch,
+                pending_ack_table_epoch: ack_epoch,
                 ..Self::default()
             };
             return;
@@ -50,7 +50,7 @@ impl LiteTopicExpiryScanner {
     fn finish(&mut self, broker: &BrokerState) -> Result<(), PutError> {
         let store = &broker.store;
         let is_confirmed =
-            |last: &PendingLightQueueRemoval| last.end_phy_offset <= store.confirm_offset();
+            |last: &PendingLightQueueRemoval| last.removal_end_phy_offset <= store.confirm_offset();
         if !self.removals.last().is_some_and(is_confirmed) {
             return Ok(());
         }
@@ -64,7 +64,7 @@ impl LiteTopicExpiryScanner {
         // Leases commit offsets, and a pop in between makes leases from an offset.
         let remove_leases = || {
             let mut ended = Vec::new();
-            broker.leases.remove_queues(|group, queue, _| {
+            broker.pop_leases.remove_queues(|group, queue, _| {
                 let is_gone = set.contains(queue);
                 ended.extend(is_gone.then(|| (queue.to_owned(), group.to_owned())));
                 is_gone
@@ -87,11 +87,13 @@ impl LiteTopicExpiryScanner {
 
     fn search(&mut self, broker: &BrokerState) -> Result<(), PutError> {
         // Each removal would make a new master begin again to read the leases, and all pops wait.
-        if !self.removals.is_empty() || !broker.leases.is_loaded() {
+        if !self.removals.is_empty() || !broker.pop_leases.is_loaded() {
             return Ok(());
         }
         let (config, clock) = (broker.node.config(), &broker.node.clock);
-        let since = *self.serves_since.get_or_insert_with(|| clock.monotonic());
+        let since = *self
+            .serving_consumers_since
+            .get_or_insert_with(|| clock.monotonic());
         let min_ttl = Duration::from_millis(config.min_lite_ttl.unsigned_abs());
         // After an outage or a restore, all may look expired before a consumer could read them.
         if clock.monotonic().saturating_sub(since) < min_ttl {
@@ -99,14 +101,14 @@ impl LiteTopicExpiryScanner {
         }
         let interval = Duration::from_millis(config.lite_ttl_check_interval.unsigned_abs());
         let is_due = |last: Duration| clock.monotonic().saturating_sub(last) >= interval;
-        if self.parent_cursors.is_empty() && self.last_scan_at.is_none_or(is_due) {
+        if self.scan_cursors_by_parent_topic.is_empty() && self.last_scan_at.is_none_or(is_due) {
             self.last_scan_at = Some(clock.monotonic());
             let parents = broker.store.light_queue_parents().into_iter();
-            self.parent_cursors = parents.map(|parent| (parent, 0)).collect();
+            self.scan_cursors_by_parent_topic = parents.map(|parent| (parent, 0)).collect();
         }
         let mut expired = Vec::new();
         for _ in 0..PAGES_PER_STEP {
-            let Some((parent, cursor)) = self.parent_cursors.pop() else {
+            let Some((parent, cursor)) = self.scan_cursors_by_parent_topic.pop() else {
                 break;
             };
             let topic = broker.metadata.topics.get(&parent);
@@ -120,7 +122,8 @@ impl LiteTopicExpiryScanner {
                 let is_quiet = info.next_append_offset == info.max_offset;
                 (is_quiet && info.last_store_timestamp < oldest).then_some((queue, info.max_offset))
             }));
-            self.parent_cursors.extend(next.map(|next| (parent, next)));
+            self.scan_cursors_by_parent_topic
+                .extend(next.map(|next| (parent, next)));
             if expired.len() >= REMOVALS_PER_STEP {
                 break;
             }

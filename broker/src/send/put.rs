@@ -29,11 +29,11 @@ use protocol::message::{
 use protocol::response_code;
 use protocol::send::SendHeader;
 use smallvec::{SmallVec, smallvec};
-use store::{AppendResult, DiskReservePriority, PutError, PutMessage, TIMER_TOPIC, TagsCode};
+use store::{AppendPriorityOnFullDisk, AppendResult, PutError, PutMessage, TIMER_TOPIC, TagsCode};
 
-use super::quotas::{self, SendRefusedOrThrottled, SendThrottleMode};
+use super::quotas::{self, SendNotAppendedReason, SendThrottleMode};
 use crate::append::delivery_time::{
-    DeliveryTimeLimits, RecallHandle, TIMER_PROPERTIES, out_ms, set_target,
+    RecallHandle, TIMER_PROPERTIES, TimerDeliveryTimeLimits, out_ms, set_target,
 };
 use crate::append::half_message;
 use crate::append::inner::{append, queue_of, system_topic};
@@ -62,23 +62,23 @@ const TRANSACTION_BITS: i32 = 0xC;
 #[derive(Clone, Copy)]
 pub(crate) struct ProducerSendRequest<'a> {
     /// The request's code; a gRPC call counts as SEND_MESSAGE_V2.
-    pub(crate) code: i32,
+    pub(crate) request_code: i32,
     pub(crate) header: &'a SendHeader<'a>,
     pub(crate) body: &'a [u8],
     /// Whether the body is a batch.
-    pub(crate) batch: bool,
+    pub(crate) is_batch: bool,
     /// Whether the `maxReconsumeTimes` of the header is used.
     pub(crate) uses_max_reconsume_times: bool,
     /// Bytes of this connection's requests that are not answered yet.
-    pub(crate) in_flight_bytes: usize,
+    pub(crate) connection_in_flight_bytes: usize,
     /// Those of this connection.
-    pub(crate) quota_slots: &'a ConnectionQuotaPermits,
-    pub(crate) pacing: SendThrottleMode,
+    pub(crate) quota_permits: &'a ConnectionQuotaPermits,
+    pub(crate) throttle_mode: SendThrottleMode,
 }
 
 impl AccessControlledRequest for ProducerSendRequest<'_> {
     fn code(&self) -> i32 {
-        self.code
+        self.request_code
     }
 
     fn resources(&self) -> AclResources<'_> {
@@ -90,13 +90,13 @@ impl AccessControlledRequest for ProducerSendRequest<'_> {
 pub(crate) struct AppendedMessage<'a> {
     pub(crate) topic: ResolvedTopic<'a>,
     /// As of before the append. Otherwise the topic's record may be behind the message.
-    pub(crate) was_topic_registered: bool,
+    pub(crate) was_topic_known_to_namesrv: bool,
     pub(crate) queue_id: i32,
     pub(crate) appended: AppendResult,
     /// How durable the message must be before the response is sent.
-    pub(crate) level: SendAckLevel,
+    pub(crate) ack_level: SendAckLevel,
     /// The response code of that answer: success, or SLAVE_NOT_AVAILABLE.
-    pub(crate) code: i32,
+    pub(crate) response_code: i32,
     /// With which the producer decides on the message later.
     pub(crate) handle: Option<TransactionOrRecallHandle>,
     /// How long a quota delays the response, with [`SendThrottleMode::DelayedResponse`].
@@ -116,7 +116,7 @@ pub(crate) enum TransactionOrRecallHandle {
 pub(crate) struct MessageAppender<'a> {
     pub(crate) broker: &'a Arc<BrokerState>,
     pub(crate) config: &'a BrokerConfig,
-    pub(crate) table: &'a TopicTable,
+    pub(crate) topics: &'a TopicTable,
 }
 
 /// Buffers that are reused for the next message, to avoid allocations.
@@ -178,18 +178,18 @@ impl<'a> MessageAppender<'a> {
         &self,
         scratch: &mut PutMessageBuffers,
         sent: &Authorized<ProducerSendRequest<'_>>,
-    ) -> Result<AppendedMessage<'a>, SendRefusedOrThrottled> {
+    ) -> Result<AppendedMessage<'a>, SendNotAppendedReason> {
         let (topic, queue_id) = self.check(scratch, sent)?;
         let delay = quotas::admit_send(self.broker, sent, &topic)?;
         let was_topic_registered = topic.is_registered();
-        let mut stored = if sent.batch {
+        let mut stored = if sent.is_batch {
             self.put_batch(scratch, sent, topic, queue_id)?
         } else {
             self.put_one(scratch, sent, topic, queue_id)?
         };
         stored.quota_delay = delay;
         // A retry may have gone to the dead-letter topic instead.
-        stored.was_topic_registered = was_topic_registered && stored.topic.is_registered();
+        stored.was_topic_known_to_namesrv = was_topic_registered && stored.topic.is_registered();
         Ok(stored)
     }
 
@@ -208,8 +208,8 @@ impl<'a> MessageAppender<'a> {
                 ..error.into()
             });
         }
-        let of_connection = i64::try_from(sent.in_flight_bytes).unwrap_or(i64::MAX);
-        if self.broker.acks.bytes_in_flight() > self.config.max_in_flight_bytes
+        let of_connection = i64::try_from(sent.connection_in_flight_bytes).unwrap_or(i64::MAX);
+        if self.broker.pending_send_acks.bytes_in_flight() > self.config.max_in_flight_bytes
             || of_connection > self.config.max_in_flight_bytes_per_connection
         {
             return Err(busy());
@@ -297,14 +297,14 @@ impl<'a> MessageAppender<'a> {
             None
         };
 
-        if (seen.multi_dispatch || topic.is_lite) && !dead {
+        if (seen.is_multi_dispatch || topic.is_lite_parent) && !dead {
             seen = self.choose_light_queues(sent, &topic, properties)?;
         }
 
-        debug_assert!(seen.has_broker_property || !has_broker_properties(properties));
+        debug_assert!(seen.has_reserved_property || !has_broker_properties(properties));
         // Changes that few messages need. Properties are removed before others are added.
-        if seen.has_broker_property || seen.has_delivery_time || dead || delay_level > 0 || half {
-            if seen.has_broker_property {
+        if seen.has_reserved_property || seen.has_delivery_time || dead || delay_level > 0 || half {
+            if seen.has_reserved_property {
                 strip_broker_properties(properties)?;
             }
             if seen.has_delivery_time && delay_level > 0 {
@@ -398,7 +398,7 @@ impl<'a> MessageAppender<'a> {
                 RecallHandle {
                     topic: topic.name().to_owned(),
                     broker_name: self.broker.node.name().to_owned(),
-                    deliver_ms: slot + 1,
+                    delivery_timestamp_ms: slot + 1,
                     unique_key: unique_key.to_owned(),
                 }
                 .encode()
@@ -420,13 +420,13 @@ impl<'a> MessageAppender<'a> {
         properties: &mut Vec<u8>,
     ) -> Result<ScannedMessageProperties, RequestError> {
         let is_lite_queue = |name: &str| name.starts_with(lite::QUEUE_PREFIX);
-        if topic.is_lite || light_queues(plain_text(properties)?).any(is_lite_queue) {
+        if topic.is_lite_parent || light_queues(plain_text(properties)?).any(is_lite_queue) {
             remove_property(properties, lite::QUEUES_PROPERTY);
         } else {
             self.check_light_queues(sent, properties)?;
         }
         let name = find_property(properties, lite::LITE_TOPIC_PROPERTY);
-        if let Some(name) = name.filter(|name| topic.is_lite && !name.is_empty()) {
+        if let Some(name) = name.filter(|name| topic.is_lite_parent && !name.is_empty()) {
             let name = plain_text(name)?;
             validate_lite_topic(self.config, name).map_err(|error| {
                 RequestError::new(response_code::MESSAGE_ILLEGAL, error.to_string())
@@ -455,14 +455,17 @@ impl<'a> MessageAppender<'a> {
         }
         let properties = String::from_utf8_lossy(properties);
         let resources: AclResources<'_> = light_queues(&properties).map(published).collect();
-        sent.principal()
-            .check(sent.code, || wanting(&resources), || names_of(&resources))
+        sent.principal().check(
+            sent.request_code,
+            || wanting(&resources),
+            || names_of(&resources),
+        )
     }
 
     /// The slot of a message with a delivery time; None if it is due already.
     #[cold]
     fn timer_slot(&self, properties: &[u8]) -> Result<Option<i64>, RequestError> {
-        let rules = DeliveryTimeLimits::new(self.broker, self.config);
+        let rules = TimerDeliveryTimeLimits::new(self.broker, self.config);
         let slot = out_ms(properties, self.broker.node.clock.now_ms(), &rules);
         if slot != Ok(None) && !self.broker.timers.settings().enabled {
             return Err(RequestError::system_error(
@@ -499,7 +502,7 @@ impl<'a> MessageAppender<'a> {
                 "messages of a batch cannot be transaction messages".to_owned(),
             ));
         }
-        struct SendBatchItem<'a> {
+        struct DecodedBatchSendMessage<'a> {
             flag: i32,
             body: &'a [u8],
             /// Range of this message's properties in the buffer of all properties.
@@ -511,7 +514,7 @@ impl<'a> MessageAppender<'a> {
         header.append_properties(all);
         let inherited = inheritable(all);
         all.clear();
-        let mut messages: SmallVec<[SendBatchItem<'_>; 16]> = SmallVec::new();
+        let mut messages: SmallVec<[DecodedBatchSendMessage<'_>; 16]> = SmallVec::new();
         for inner in batch_messages(sent.body) {
             let inner = inner.map_err(|e| illegal(format!("the batch cannot be read: {e}")))?;
             if messages.len() == MAX_BATCH_MESSAGES {
@@ -538,7 +541,7 @@ impl<'a> MessageAppender<'a> {
             if is_delayed {
                 return Err(illegal("messages of a batch cannot be delayed".to_owned()));
             }
-            if seen.has_broker_property || seen.is_transactional || seen.unique_key.is_empty() {
+            if seen.has_reserved_property || seen.is_transactional || seen.unique_key.is_empty() {
                 let mut own = inner.properties.to_vec();
                 strip_broker_properties(&mut own)?;
                 if seen.is_transactional {
@@ -571,7 +574,7 @@ impl<'a> MessageAppender<'a> {
                 }
                 inherit(all, inner.properties, &inherited);
             }
-            if seen.multi_dispatch || topic.is_lite {
+            if seen.is_multi_dispatch || topic.is_lite_parent {
                 let mut own = all.split_off(start);
                 seen = self.choose_light_queues(sent, &topic, &mut own)?;
                 all.append(&mut own);
@@ -580,7 +583,7 @@ impl<'a> MessageAppender<'a> {
             if all.len() - start > MAX_PROPERTIES_BYTES {
                 return Err(self.illegal());
             }
-            messages.push(SendBatchItem {
+            messages.push(DecodedBatchSendMessage {
                 flag: inner.flag,
                 body: inner.body,
                 properties: start..all.len(),
@@ -619,8 +622,12 @@ impl<'a> MessageAppender<'a> {
     }
 
     fn append(&self, messages: &[PutMessage<'_>]) -> Result<AppendResult, RequestError> {
-        append(&self.broker.store, DiskReservePriority::Producer, messages)
-            .map_err(|e| self.map_put_error(&e))
+        append(
+            &self.broker.store,
+            AppendPriorityOnFullDisk::Producer,
+            messages,
+        )
+        .map_err(|e| self.map_put_error(&e))
     }
 
     fn count(&self, topic: &Topic, appended: &AppendResult) {
@@ -642,11 +649,11 @@ impl<'a> MessageAppender<'a> {
         let (level, code) = broker.send_ack_level(self.config, no_wait, handle.is_some(), end);
         AppendedMessage {
             topic,
-            was_topic_registered: false,
+            was_topic_known_to_namesrv: false,
             queue_id,
             appended,
-            level,
-            code,
+            ack_level: level,
+            response_code: code,
             handle,
             quota_delay: Duration::ZERO,
         }
@@ -665,17 +672,17 @@ impl<'a> MessageAppender<'a> {
                 format!("Sending message to topic[{name}] is forbidden."),
             )
         };
-        if let Some(topic) = self.table.get(name) {
+        if let Some(topic) = self.topics.get(name) {
             if !perm::is_writable(self.config.broker_permission) && topic.config.order {
                 return Err(self.forbidden());
             }
-            if !topic.may_be_sent_to {
+            if !topic.accepts_client_sends {
                 return Err(no_sends());
             }
             return Ok(ResolvedTopic::Known(topic));
         }
         if let Some(topic) = self.broker.metadata.topics.light_queue(name) {
-            if !topic.may_be_sent_to {
+            if !topic.accepts_client_sends {
                 return Err(no_sends());
             }
             return Ok(ResolvedTopic::Made(topic));

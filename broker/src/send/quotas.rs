@@ -32,13 +32,13 @@ pub(crate) enum SendThrottleMode {
 
 /// Why a message was not appended.
 #[derive(Debug)]
-pub(crate) enum SendRefusedOrThrottled {
+pub(crate) enum SendNotAppendedReason {
     Refused(RequestError),
     /// It is charged, and has to wait this long; see [`SendThrottleMode::Deferred`].
     Deferred(Duration),
 }
 
-impl From<RequestError> for SendRefusedOrThrottled {
+impl From<RequestError> for SendNotAppendedReason {
     fn from(refusal: RequestError) -> Self {
         Self::Refused(refusal)
     }
@@ -50,31 +50,31 @@ pub(super) fn admit_send(
     broker: &BrokerState,
     sent: &Authorized<ProducerSendRequest<'_>>,
     topic: &Topic,
-) -> Result<Duration, SendRefusedOrThrottled> {
+) -> Result<Duration, SendNotAppendedReason> {
     let quotas = topic.quotas(sent.principal().quota());
-    if quotas.is_empty() || sent.pacing == SendThrottleMode::Resumed {
+    if quotas.is_empty() || sent.throttle_mode == SendThrottleMode::Resumed {
         return Ok(Duration::ZERO);
     }
-    if sent.pacing != SendThrottleMode::Oneway {
-        let admitted = quotas.admit_connection(sent.quota_slots);
+    if sent.throttle_mode != SendThrottleMode::Oneway {
+        let admitted = quotas.admit_connection(sent.quota_permits);
         admitted.map_err(RequestError::from)?;
     }
-    let messages = if sent.batch {
+    let messages = if sent.is_batch {
         batch_messages(sent.body).map_while(Result::ok).count()
     } else {
         1
     };
     let bytes = sent.body.len() + sent.header.properties.raw().len();
-    let max_delay = match sent.pacing {
+    let max_delay = match sent.throttle_mode {
         SendThrottleMode::Oneway | SendThrottleMode::RestOfBatch => Duration::MAX,
         _ => MAX_DELAY,
     };
     let now = || broker.node.clock.monotonic();
     let delay = quotas.admit_send((messages as u64, bytes as u64), max_delay, now);
     let delay = delay.map_err(RequestError::from)?;
-    match sent.pacing {
+    match sent.throttle_mode {
         SendThrottleMode::Deferred | SendThrottleMode::Oneway if !delay.is_zero() => {
-            Err(SendRefusedOrThrottled::Deferred(delay))
+            Err(SendNotAppendedReason::Deferred(delay))
         }
         SendThrottleMode::DelayedResponse => Ok(delay),
         _ => Ok(Duration::ZERO),

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::perm;
-use broker_core::state::DurabilityError;
+use broker_core::state::DurabilityWaitError;
 use protocol::header::{RecallMessageRequestHeader, RecallMessageResponseHeader};
 use protocol::message::push_property;
 use protocol::{RemotingCommand, request_code, response_code};
 use smallvec::smallvec;
 use store::TIMER_DEL_UNIQKEY;
 
-use crate::append::delivery_time::{DeliveryTimeLimits, RecallHandle};
+use crate::append::delivery_time::{RecallHandle, TimerDeliveryTimeLimits};
 use crate::append::inner::{BrokerProducedMessage, put_message};
 use crate::authorization::{AccessControlledRequest, AclResources, Authorized, published};
 use crate::blocking::run_blocking;
@@ -117,14 +117,14 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
     if group.contains(char::is_control) {
         return illegal("producer group invalid");
     }
-    if handle.topic != topic || !known.may_be_sent_to {
+    if handle.topic != topic || !known.accepts_client_sends {
         return illegal("topic not match");
     }
     if handle.broker_name != broker.node.name() {
         return illegal("broker service not available");
     }
-    let rules = DeliveryTimeLimits::new(broker, &config);
-    if !(1..rules.max_delay_ms).contains(&(handle.deliver_ms - now)) {
+    let rules = TimerDeliveryTimeLimits::new(broker, &config);
+    if !(1..rules.max_delay_ms).contains(&(handle.delivery_timestamp_ms - now)) {
         return illegal("timestamp invalid");
     }
     if !broker.timers.settings().enabled {
@@ -135,7 +135,10 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
         ("TAGS", RECALL_TAG),
         (TIMER_DEL_UNIQKEY, &format!("{topic}+{}", handle.unique_key)),
         ("UNIQ_KEY", &handle.unique_key),
-        ("TIMER_DELIVER_MS", &handle.deliver_ms.to_string()),
+        (
+            "TIMER_DELIVER_MS",
+            &handle.delivery_timestamp_ms.to_string(),
+        ),
         ("PGROUP", group),
     ] {
         if !value.is_empty() {
@@ -145,7 +148,7 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
     let properties = String::from_utf8_lossy(&properties);
     // The new record has the time of the message, so both are in the same slot, and the message is
     // not delivered.
-    let epoch = broker.acks.epoch();
+    let epoch = broker.pending_send_acks.epoch();
     let stored = put_message(
         broker,
         &BrokerProducedMessage {
@@ -163,7 +166,7 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
         },
     );
     let safe = stored
-        .map_err(DurabilityError::from)
+        .map_err(DurabilityWaitError::from)
         .and_then(|stored| broker.wait_durable(stored.end_phy_offset, epoch));
     match safe {
         Ok(response_code::SUCCESS) => Ok(handle.unique_key),

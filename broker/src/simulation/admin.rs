@@ -83,7 +83,7 @@ impl History {
     /// The same for a request that ends leases. A master that has not read them yet must not serve
     /// it.
     fn administer_leases(&mut self, request: RemotingCommand, event: Event) {
-        if !self.master().state.leases.is_loaded() {
+        if !self.master().state.pop_leases.is_loaded() {
             let response = self.call(request.clone());
             assert_eq!(response.code, response_code::SYSTEM_BUSY, "{event:?}");
             self.step_master(BackgroundStep::Leases);

@@ -3,7 +3,7 @@
 use broker_core::BrokerState;
 use broker_core::metadata::topic::{TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC};
 use protocol::message::{MessageRecordView, property};
-use store::{MessageStore, StoreBackgroundStep};
+use store::{MessageStore, StoreBackgroundTaskKind};
 
 use super::history::History;
 use super::lite::{is_subscribed, subscriptions};
@@ -174,7 +174,7 @@ impl History {
         self.announce("end the faults");
         self.master_volume.set_used_percent(0);
         self.slave_volume.set_used_percent(0);
-        self.step_master(BackgroundStep::Store(StoreBackgroundStep::Clean));
+        self.step_master(BackgroundStep::Store(StoreBackgroundTaskKind::Clean));
         self.topics.extend(TOPICS.map(|topic| (topic, MAX_QUEUES)));
         self.create_missing();
         self.finish_expiry();
@@ -215,7 +215,7 @@ impl History {
             BackgroundStep::Timers,
             BackgroundStep::Transactions,
             BackgroundStep::Leases,
-            BackgroundStep::Store(StoreBackgroundStep::Flush),
+            BackgroundStep::Store(StoreBackgroundTaskKind::Flush),
             BackgroundStep::StateLog,
         ] {
             while self.step_master(step) {}
@@ -305,7 +305,7 @@ impl History {
             round += 1;
         }
         self.master_volume.set_used_percent(0);
-        self.step_master(BackgroundStep::Store(StoreBackgroundStep::Clean));
+        self.step_master(BackgroundStep::Store(StoreBackgroundTaskKind::Clean));
         self.catch_up();
         let keeps_file = |history: &Self| {
             let slave = history.slave.as_ref();
@@ -351,7 +351,7 @@ impl History {
         assert_eq!(master.half_messages.count(half_messages), 0, "open");
         assert_eq!(master.timers.undelivered(), Some(0), "timer messages");
         assert!(!self.has_leases(), "leases are left");
-        let in_memory = master.leases.all();
+        let in_memory = master.pop_leases.all();
         let is_idle = in_memory
             .iter()
             .all(|leases| !LITE_QUEUES.contains(&&*leases.topic));
@@ -379,7 +379,7 @@ impl History {
     }
 
     fn has_leases(&self) -> bool {
-        self.master().state.leases.all().iter().any(|leases| {
+        self.master().state.pop_leases.all().iter().any(|leases| {
             let queues = &leases.lock().unwrap().queues;
             queues.values().any(|queue| queue.batches() > 0)
         })

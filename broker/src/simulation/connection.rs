@@ -14,7 +14,7 @@ use remoting::{Connection, InvokeError};
 use runtime::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::processor::{ConnectionState, RequestDispatcher};
+use crate::processor::{RemotingConnectionState, RequestDispatcher};
 
 /// Real time after which a response counts as never coming.
 const DEADLOCK_TIMEOUT: Duration = Duration::from_mins(10);
@@ -29,7 +29,7 @@ pub(super) struct SimulatedConnection(Arc<Mutex<ConnectionEnds>>);
 struct ConnectionEnds {
     dispatcher: RequestDispatcher,
     connection: Arc<Connection>,
-    local: ConnectionState,
+    local: RemotingConnectionState,
     headers: RemotingHeaderCache,
     next_opaque: i32,
     responses: HashMap<i32, RemotingCommand>,
@@ -39,13 +39,13 @@ struct ConnectionEnds {
 
 impl SimulatedConnection {
     pub(super) fn open(dispatcher: RequestDispatcher) -> Self {
-        let local = dispatcher.services.state.node.listen_address();
+        let local = dispatcher.broker_context.state.node.listen_address();
         let connection = Connection::detached(([127, 0, 0, 1], 50_000).into(), local);
         dispatcher.opened(&connection);
         Self(Arc::new(Mutex::new(ConnectionEnds {
             dispatcher,
             connection,
-            local: ConnectionState::default(),
+            local: RemotingConnectionState::default(),
             headers: RemotingHeaderCache::default(),
             next_opaque: 0,
             responses: HashMap::new(),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use broker_core::pop::PopTopicKind;
+use broker_core::pop::PopSourceTopicKind;
 use broker_core::pop::handle::ReceiptHandle;
 use protocol::body::{BatchAck, BatchAckMessageRequestBody};
 use protocol::header::{
@@ -65,7 +65,7 @@ fn batch_ack(messages: &[PoppedMessage]) -> BatchAck {
     } = &messages[0];
     let mut bits = Vec::new();
     for message in messages {
-        let at = (message.handle.offset - handle.batch.start_offset) as usize;
+        let at = (message.handle.queue_offset - handle.batch.start_offset) as usize;
         bits.resize(bits.len().max(at / 8 + 1), 0u8);
         bits[at / 8] |= 1 << (at % 8);
     }
@@ -189,9 +189,14 @@ impl History {
             self.model.state.check_redelivery(group, number, now);
             let handle = receipt_handle(&header, &record);
             if group == ORDERED_GROUP {
-                self.check_order(group, (topic, handle.queue.id), handle.offset, &popped);
+                self.check_order(
+                    group,
+                    (topic, handle.queue.id),
+                    handle.queue_offset,
+                    &popped,
+                );
             }
-            if handle.queue.topic_kind == PopTopicKind::Topic {
+            if handle.queue.topic_kind == PopSourceTopicKind::Topic {
                 let visited = Event::Visited(group, (topic, handle.queue.id));
                 self.model.record(visited, begin..self.log_end());
             }
@@ -227,7 +232,7 @@ impl History {
 
     /// Pops and acknowledgements would wait for this step.
     pub(super) fn load_leases(&mut self) {
-        if !self.master().state.leases.is_loaded() {
+        if !self.master().state.pop_leases.is_loaded() {
             self.step_master(BackgroundStep::Leases);
         }
     }
@@ -276,7 +281,7 @@ impl History {
                 .into_owned(),
             queue_id: handle.queue.id,
             extra_info: handle.to_string(),
-            offset: handle.offset,
+            offset: handle.queue_offset,
             lite_topic: handle.lite_topic.as_deref().map(str::to_owned),
         };
         let request = RemotingCommand::request(request_code::ACK_MESSAGE).with_header(&header);
@@ -301,7 +306,7 @@ impl History {
         let mut served = BTreeSet::new();
         for topic in TOPICS.into_iter().cycle().take(TOPICS.len() * FAIR_POPS) {
             for message in self.pop_from(POP_GROUP, topic, 1) {
-                if message.handle.queue.topic_kind == PopTopicKind::Topic {
+                if message.handle.queue.topic_kind == PopSourceTopicKind::Topic {
                     served.insert((topic, message.handle.queue.id));
                 }
             }

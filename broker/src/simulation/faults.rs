@@ -13,7 +13,7 @@ use config::broker::{BrokerRole, FlushDiskType};
 use protocol::body::{HeartbeatData, ProducerData};
 use protocol::{RemotingCommand, request_code};
 use runtime::sync::Mutex;
-use store::StoreBackgroundStep;
+use store::StoreBackgroundTaskKind;
 
 use super::history::History;
 use super::link::{copy_log, ha_steps};
@@ -51,7 +51,7 @@ impl History {
     pub(super) fn install(&mut self) {
         self.start_master(0, AllowedLoss::Anything, false);
         self.set_request_mode();
-        self.step_master(BackgroundStep::Store(StoreBackgroundStep::Flush));
+        self.step_master(BackgroundStep::Store(StoreBackgroundTaskKind::Flush));
         self.reconnect();
         self.transfer(u64::MAX);
     }
@@ -143,7 +143,7 @@ impl History {
         if end < former_end && self.environment.mode.has_slave {
             if self.environment.mode.writes_at_once {
                 self.set_request_mode();
-                self.step_master(BackgroundStep::Store(StoreBackgroundStep::Flush));
+                self.step_master(BackgroundStep::Store(StoreBackgroundTaskKind::Flush));
             }
             self.slave_lacks_until = Some(self.log_end());
         }
@@ -221,7 +221,7 @@ impl History {
     /// Otherwise a power cut could leave a log without a snapshot, whose state comes from the JSON
     /// files. The model does not know these.
     fn sync_copied_log(&mut self) {
-        self.step_master(BackgroundStep::Store(StoreBackgroundStep::Flush));
+        self.step_master(BackgroundStep::Store(StoreBackgroundTaskKind::Flush));
     }
 
     pub(super) fn empty_master_volume(&mut self) {
@@ -275,7 +275,7 @@ impl History {
         let merged = metadata_sync::merge_slave_progress(&slave.state, &client, &[]);
         self.environment.complete(merged);
         let destination = DueMessageDestination::OtherMasters(other.clone());
-        slave.services.master.start(&destination).unwrap();
+        slave.services.master_only.start(&destination).unwrap();
         for step in [
             BackgroundStep::DelayLevels,
             BackgroundStep::Timers,
@@ -283,7 +283,7 @@ impl History {
         ] {
             while slave.step(step) {}
         }
-        slave.services.master.stop();
+        slave.services.master_only.stop();
         // That has woken the timers.
         slave.step(BackgroundStep::Timers);
         let now = self.environment.time.latest_ms();
@@ -391,7 +391,7 @@ impl History {
         let after = slave.state.store.written_offset();
         if let Err(reason) = &aligned {
             assert_eq!(
-                slave.state.ha_client.status().is_master_log_refused,
+                slave.state.ha_client.status().is_master_log_unrelated,
                 Some(true),
                 "{reason}"
             );
@@ -455,10 +455,10 @@ impl History {
     /// The compaction thread answers the first round of retention, and asks for a second one.
     fn clean(&mut self, on_master: bool) {
         for step in [
-            BackgroundStep::Store(StoreBackgroundStep::Flush),
-            BackgroundStep::Store(StoreBackgroundStep::Clean),
+            BackgroundStep::Store(StoreBackgroundTaskKind::Flush),
+            BackgroundStep::Store(StoreBackgroundTaskKind::Clean),
             BackgroundStep::Compaction,
-            BackgroundStep::Store(StoreBackgroundStep::Clean),
+            BackgroundStep::Store(StoreBackgroundTaskKind::Clean),
         ] {
             if on_master {
                 self.step_master(step);

@@ -8,7 +8,7 @@ use config::broker::{BrokerRole, FlushDiskType};
 use fastrand::Rng;
 use harness::Volume;
 use protocol::{RemotingCommand, response_code};
-use store::{MessageStore, StoreBackgroundStep};
+use store::{MessageStore, StoreBackgroundTaskKind};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
@@ -360,12 +360,12 @@ impl History {
     fn background_work(&mut self) {
         use BackgroundStep::*;
         let step = self.choose(&[
-            Store(StoreBackgroundStep::RequestedFlush),
-            Store(StoreBackgroundStep::RequestedFlush),
-            Store(StoreBackgroundStep::Flush),
-            Store(StoreBackgroundStep::Dispatch),
-            Store(StoreBackgroundStep::SyncQueues),
-            Store(StoreBackgroundStep::Clean),
+            Store(StoreBackgroundTaskKind::RequestedFlush),
+            Store(StoreBackgroundTaskKind::RequestedFlush),
+            Store(StoreBackgroundTaskKind::Flush),
+            Store(StoreBackgroundTaskKind::Dispatch),
+            Store(StoreBackgroundTaskKind::SyncQueues),
+            Store(StoreBackgroundTaskKind::Clean),
             StateLog,
             StateLog,
             Export,
@@ -396,7 +396,9 @@ impl History {
         if self.one_in(4) {
             let state = &self.master().state;
             let replicated = state.replicas.replicated_position();
-            state.acks.expire_replicated(Instant::now(), replicated);
+            state
+                .pending_send_acks
+                .expire_replicated(Instant::now(), replicated);
             self.end_step(self.log_end());
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use broker_core::BrokerState;
-use broker_core::replication::replicas::{InSyncPolicy, SlaveReplica};
+use broker_core::replication::replicas::{InSyncReplicaPolicy, SlaveReplica};
 use protocol::body::{BrokerData, ClusterInfo};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::RemotingClient;
@@ -68,12 +68,15 @@ impl ReplicationLink {
             node,
             store,
             replicas,
-            acks,
+            pending_send_acks: acks,
             ..
         } = &*self.master;
         let position = self.slave.store.written_offset();
         self.replica.acked_offset.store(position, Ordering::Release);
-        replicas.evaluate(store.written_offset(), &InSyncPolicy::new(&node.config()));
+        replicas.evaluate(
+            store.written_offset(),
+            &InSyncReplicaPolicy::new(&node.config()),
+        );
         acks.release_replicated(&store.watermarks(), replicas.replicated_position());
     }
 }

@@ -51,7 +51,7 @@ pub(super) fn subscriptions() -> impl Iterator<Item = Setting> {
 }
 
 pub(super) fn is_subscribed(broker: &BrokerState, group: Name, client: Name, queue: Name) -> bool {
-    let info = broker.lite.client(LITE_PARENT, group, client);
+    let info = broker.lite_subscriptions.client(LITE_PARENT, group, client);
     info.is_some_and(|info| info.lite_topics.contains(&lite_topic_of(queue).into()))
 }
 
@@ -193,7 +193,7 @@ impl History {
         let broker = &self.master().state;
         LITE_QUEUES.into_iter().find(|queue| {
             let mut next = broker.metadata.offsets.query(group, queue, 0).unwrap_or(0);
-            if let Some(topic_leases) = broker.leases.find(group, queue)
+            if let Some(topic_leases) = broker.pop_leases.find(group, queue)
                 && let Some(leases) = topic_leases.lock().unwrap().queues.get(&PopQueueId::LITE)
             {
                 next = match leases.batches() {
@@ -280,7 +280,7 @@ impl History {
             topic: LITE_PARENT.to_owned(),
             queue_id: 0,
             extra_info: message.handle.to_string(),
-            offset: message.handle.offset,
+            offset: message.handle.queue_offset,
             invisible_time: self.choose(&[0, 2_000]),
             lite_topic: message.handle.lite_topic.as_deref().map(str::to_owned),
             suspend: Some(self.rng.bool()),

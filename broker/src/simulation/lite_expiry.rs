@@ -30,7 +30,7 @@ impl History {
                 (Some(info), None) => {
                     let age = self.now_ms() - info.last_store_timestamp;
                     assert!(age > EXPIRATION_MS, "{queue} expires after {age} ms");
-                    let has_leases = self.master().state.leases.is_loaded();
+                    let has_leases = self.master().state.pop_leases.is_loaded();
                     assert!(has_leases, "{queue} expires while the leases are read");
                     self.record(begin, Event::Expired(queue));
                 }

@@ -12,14 +12,14 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::node::BrokerLifecyclePhase;
 use broker_core::node::store_config::store_config;
-use broker_core::service::NextServiceStep;
+use broker_core::service::ServiceNextStepSchedule;
 use config::broker::{BrokerRole, FlushDiskType};
-use config::key::Redacted;
+use config::key::RedactedString;
 use futures::FutureExt as _;
 use harness::Volume;
 use protocol::RemotingCommand;
 use remoting::TlsContext;
-use store::{Clock, MessageStore, StoreBackgroundStep, StoreConfig};
+use store::{Clock, MessageStore, StoreBackgroundTaskKind, StoreConfig};
 use tokio::runtime::Runtime;
 
 use super::connection::{ResponseFuture, SimulatedConnection};
@@ -113,7 +113,7 @@ impl Clock for SimulatedClock {
         if !is_done()
             && let Some(store) = self.store.get().and_then(Weak::upgrade)
         {
-            store.step(StoreBackgroundStep::RequestedFlush);
+            store.step(StoreBackgroundTaskKind::RequestedFlush);
         }
         if !is_done() {
             self.link.transfer(u64::MAX);
@@ -124,7 +124,7 @@ impl Clock for SimulatedClock {
 /// A piece of the work of a broker's threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BackgroundStep {
-    Store(StoreBackgroundStep),
+    Store(StoreBackgroundTaskKind),
     StateLog,
     /// Asks for Apache's JSON files to be written.
     Export,
@@ -162,7 +162,7 @@ fn settings(mode: Mode, volume: &Volume, role: BrokerRole) -> BrokerSettings {
         auto_create_topic_enable: false,
         auto_create_subscription_group: false,
         message_delay_level: levels.join(" "),
-        inner_client_authentication_credentials: Redacted(CREDENTIALS.to_owned()),
+        inner_client_authentication_credentials: RedactedString(CREDENTIALS.to_owned()),
         recall_message_enable: true,
         enable_lmq: true,
         enable_multi_dispatch: true,
@@ -180,14 +180,14 @@ fn settings(mode: Mode, volume: &Volume, role: BrokerRole) -> BrokerSettings {
 fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> Arc<BrokerState> {
     let settings = settings(environment.mode, volume, role);
     let config = StoreConfig {
-        background_threads: false,
+        spawns_background_threads: false,
         segment_size: SEGMENT_BYTES,
         consume_queue_file_size: 400,
-        tail_ring_bytes: 1 << 20,
+        tail_cache_bytes: 1 << 20,
         max_message_size: 4 << 10,
         message_index_enable: false,
         delete_commit_log_files_interval: Duration::ZERO,
-        ..store_config(&settings, &settings.raw)
+        ..store_config(&settings, &settings.raw_config)
     };
     let clock = Arc::new(SimulatedClock {
         time: Arc::clone(&environment.time),
@@ -199,7 +199,7 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
     // The store's threads run while the rest of the broker starts.
     let min = store.min_phy_offset();
     store.delete_expired_now();
-    store.step(StoreBackgroundStep::Clean);
+    store.step(StoreBackgroundTaskKind::Clean);
     assert_eq!(
         store.min_phy_offset(),
         min,
@@ -223,7 +223,7 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
     // The name servers know every change at once.
     registration
         .state
-        .registered_changes
+        .registered_topic_change_count
         .store(u64::MAX, Ordering::Relaxed);
     state
 }
@@ -236,12 +236,12 @@ impl SimulatedBroker {
         broker::start_background_services(&state, &services, &ha).unwrap();
         state.node.enter(BrokerLifecyclePhase::Running);
         let connection = SimulatedConnection::open(RequestDispatcher {
-            services: Arc::new(BrokerContext {
+            broker_context: Arc::new(BrokerContext {
                 state: Arc::clone(&state),
                 dledger: OnceLock::new(),
             }),
             authorizer: None,
-            vip_channel: false,
+            is_vip_channel: false,
         });
         Self {
             connection,
@@ -263,18 +263,18 @@ impl SimulatedBroker {
             BackgroundStep::StateLog => state.state_log.tick(),
             BackgroundStep::LiteExpiry => self.lite_expiry.step(state),
             BackgroundStep::Export => state_log::export(state),
-            BackgroundStep::Supervisor => next = services.supervisor.step(),
+            BackgroundStep::Supervisor => next = services.master_service_supervisor.step(),
             BackgroundStep::Compaction => next = services.compaction.step(),
-            BackgroundStep::Timers => next = services.timers.step(),
-            BackgroundStep::DelayLevels => next = services.master.delay_levels.step(),
-            BackgroundStep::Transactions => next = services.master.transaction_check.step(),
-            BackgroundStep::Leases => next = services.master.pop_revive.step(),
+            BackgroundStep::Timers => next = services.timer_message_delivery.step(),
+            BackgroundStep::DelayLevels => next = services.master_only.delay_level_delivery.step(),
+            BackgroundStep::Transactions => next = services.master_only.transaction_check.step(),
+            BackgroundStep::Leases => next = services.master_only.pop_revive.step(),
         }
         assert!(
-            !matches!(next, Some(NextServiceStep::Retry(_))),
+            !matches!(next, Some(ServiceNextStepSchedule::Retry(_))),
             "{step:?} has failed"
         );
-        next == Some(NextServiceStep::Again)
+        next == Some(ServiceNextStepSchedule::Again)
     }
 
     /// Saves everything, as before an orderly stop.

@@ -221,7 +221,7 @@ impl History {
             history.producers.prepared.push(PreparedMessage {
                 number,
                 queue_offset: queue_offset_of(response),
-                position: id.offset,
+                position: id.phy_offset,
             });
         });
         let draft = draft.with("PGROUP", PRODUCER_GROUP);

@@ -1,7 +1,7 @@
 //! Reads of the log fail for a while. Afterwards every message must still arrive.
 
 use broker_core::leadership::Leadership;
-use broker_core::state_log::StateRecordError;
+use broker_core::state_log::StateLogRecordError;
 
 use super::checks::popping_groups;
 use super::history::History;
@@ -42,10 +42,10 @@ fn check_nothing_is_lost(send: fn(&mut History), read: fn(&mut History)) {
 fn step_services(history: &mut History) {
     let begin = history.log_end();
     let services = &history.master().services;
-    services.timers.step();
-    services.master.delay_levels.step();
-    services.master.transaction_check.step();
-    services.master.pop_revive.step();
+    services.timer_message_delivery.step();
+    services.master_only.delay_level_delivery.step();
+    services.master_only.transaction_check.step();
+    services.master_only.pop_revive.step();
     history.end_step(begin);
 }
 
@@ -95,7 +95,7 @@ fn no_master_writes_behind_state_records_that_it_cannot_read() {
         history.master_volume.set_reads_fail(true);
         assert_eq!(
             state.state_log.catch_up(),
-            Err(StateRecordError::Unreadable)
+            Err(StateLogRecordError::Unreadable)
         );
         assert!(state.state_log.is_attached());
         history.master_volume.set_reads_fail(!is_repaired);

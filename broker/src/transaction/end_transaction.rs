@@ -6,7 +6,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use protocol::{request_code, response_code};
 
-use crate::append::group_commit::DurabilityTarget;
+use crate::append::group_commit::ResponseDurabilityRequirement;
 use crate::append::half_message::{HalfMessage, TransactionDecision};
 use crate::authorization::{AccessControlledRequest, AclResources, Authorized, published};
 use crate::request_error::RequestError;
@@ -43,7 +43,7 @@ impl AccessControlledRequest for EndTransactionRequest {
 pub(crate) fn end_in_memory(
     appender: &MessageAppender<'_>,
     request: &Authorized<EndTransactionRequest>,
-) -> Result<Option<DurabilityTarget>, RequestError> {
+) -> Result<Option<ResponseDurabilityRequirement>, RequestError> {
     let broker = appender.broker;
     if !broker.node.is_master() {
         let remark = broker.not_master().to_string();
@@ -55,7 +55,7 @@ pub(crate) fn end_in_memory(
     let position = u64::try_from(request.phy_offset).map_err(|_| not_found())?;
     if request.decision == TransactionDecision::Unknown {
         // The request is only confirmed, as in upstream. The producer will be asked later.
-        return Ok(Some(DurabilityTarget::nothing(broker)));
+        return Ok(Some(ResponseDurabilityRequirement::nothing(broker)));
     }
     let is_loaded = broker.half_messages.is_loaded();
     let half_message = is_loaded.then(|| broker.store.record_in_memory(position));
@@ -70,14 +70,14 @@ pub(crate) fn end_in_memory(
 pub(crate) fn end_from_disk(
     broker: &Arc<BrokerState>,
     request: &Authorized<EndTransactionRequest>,
-) -> Result<DurabilityTarget, RequestError> {
+) -> Result<ResponseDurabilityRequirement, RequestError> {
     broker.half_messages.wait_loaded(HALF_TABLE_LOAD_TIMEOUT);
     let position = u64::try_from(request.phy_offset).map_err(|_| not_found())?;
     let half_message = broker.store.record_at(position)?.ok_or_else(not_found)?;
     let appender = MessageAppender {
         broker,
         config: &broker.node.config(),
-        table: &broker.metadata.topics.table(),
+        topics: &broker.metadata.topics.table(),
     };
     let target = end(&appender, request, &half_message, true)?.ok_or_else(not_found)?;
     broker.store.drive();
@@ -89,8 +89,8 @@ fn end(
     request: &Authorized<EndTransactionRequest>,
     half_message: &[u8],
     may_block: bool,
-) -> Result<Option<DurabilityTarget>, RequestError> {
-    let ack_epoch = appender.broker.acks.epoch();
+) -> Result<Option<ResponseDurabilityRequirement>, RequestError> {
+    let ack_epoch = appender.broker.pending_send_acks.epoch();
     let half = HalfMessage::parse(half_message).ok_or_else(not_found)?;
     let principal = request.principal();
     principal.check_stored(request.code(), published(half.real_topic))?;
@@ -101,10 +101,10 @@ fn end(
     )
     .map_err(|error| RequestError::system_error(error.to_string()))?;
     let ended = appender.end_transaction(&half, request.decision, may_block)?;
-    Ok(ended.map(|ended| DurabilityTarget {
-        level: ended.level,
+    Ok(ended.map(|ended| ResponseDurabilityRequirement {
+        ack_level: ended.level,
         end_phy_offset: ended.end_phy_offset,
-        ack_epoch,
+        pending_ack_table_epoch: ack_epoch,
     }))
 }
 

@@ -104,7 +104,7 @@ impl MessageAppender<'_> {
         let mut messages: SmallVec<[BrokerProducedMessage<'_>; 4]> = SmallVec::new();
         let real_topic = match decision {
             TransactionDecision::Commit => {
-                let topic = self.table.get(half.real_topic);
+                let topic = self.topics.get(half.real_topic);
                 let topic = topic.filter(|_| !is_of_deleted_topic(broker, half));
                 Some(topic.ok_or_else(|| RequestError::topic_absent(half.real_topic))?)
             }
@@ -170,7 +170,7 @@ fn count(counter: &AtomicU64) {
 
 /// Where an open half message is copied to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HalfMessageMoveReason {
+pub(super) enum HalfMessageRequeueReason {
     /// To the end of the half queue, because its producer is asked. Contains how many times,
     /// including this one.
     Check(i32),
@@ -185,13 +185,13 @@ pub(super) enum HalfMessageMoveReason {
 /// result starts with one record for each copy.
 pub(super) fn move_half_messages(
     broker: &BrokerState,
-    moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
+    moves: &[(HalfMessage<'_>, HalfMessageRequeueReason)],
 ) -> Result<AppendResult, PutError> {
     let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
     let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
     let max_time_topic = if moves
         .iter()
-        .any(|(_, to)| *to == HalfMessageMoveReason::GiveUp)
+        .any(|(_, to)| *to == HalfMessageRequeueReason::GiveUp)
     {
         Some(own_topic(broker, TRANS_CHECK_MAX_TIME_TOPIC)?)
     } else {
@@ -200,10 +200,10 @@ pub(super) fn move_half_messages(
     let properties: Vec<Cow<'_, str>> = moves
         .iter()
         .map(|(half, to)| match to {
-            HalfMessageMoveReason::Check(times) => lossy(half.copied_properties(Some(*times))),
-            HalfMessageMoveReason::Forward => lossy(half.copied_properties(None)),
+            HalfMessageRequeueReason::Check(times) => lossy(half.copied_properties(Some(*times))),
+            HalfMessageRequeueReason::Forward => lossy(half.copied_properties(None)),
             // It names its original, so that it cannot be resumed after a late decision.
-            HalfMessageMoveReason::GiveUp => match half.copied_properties(None) {
+            HalfMessageRequeueReason::GiveUp => match half.copied_properties(None) {
                 named if named.len() <= MAX_PROPERTIES_BYTES => lossy(named),
                 _ => String::from_utf8_lossy(half.record.properties),
             },
@@ -212,8 +212,8 @@ pub(super) fn move_half_messages(
     let ops: Vec<TransactionOpMessages> = moves
         .iter()
         .map(|(half, to)| match to {
-            HalfMessageMoveReason::Check(times) => TransactionOpMessages::of_moved(half, *times),
-            HalfMessageMoveReason::Forward | HalfMessageMoveReason::GiveUp => {
+            HalfMessageRequeueReason::Check(times) => TransactionOpMessages::of_moved(half, *times),
+            HalfMessageRequeueReason::Forward | HalfMessageRequeueReason::GiveUp => {
                 TransactionOpMessages::of_moved(half, 0)
             }
         })
@@ -221,7 +221,7 @@ pub(super) fn move_half_messages(
     let mut messages = Vec::with_capacity(moves.len() * 2);
     for ((half, to), properties) in moves.iter().zip(&properties) {
         let topic = match (to, &max_time_topic) {
-            (HalfMessageMoveReason::GiveUp, Some(topic)) => topic,
+            (HalfMessageRequeueReason::GiveUp, Some(topic)) => topic,
             _ => &half_topic,
         };
         messages.push(copy_of(&half.record, topic, properties));
@@ -255,7 +255,7 @@ pub(crate) fn resume(
         .ok_or_else(|| refuse("it is no half message"))?;
     let is_in_half_queue = record.topic == TRANS_HALF_TOPIC.as_bytes();
     if !is_in_half_queue {
-        half.offset.queue_offset = half.offset.origin_offset;
+        half.offset.queue_offset = half.offset.original_queue_offset;
     }
     let end = || broker.store.max_offset(TRANS_HALF_TOPIC, 0);
     // Finish the old half message first. Otherwise the producer could commit both it and the new
@@ -314,10 +314,10 @@ impl TransactionOpMessages {
     fn new(half: &HalfMessage<'_>, half_state: HalfMessageState, check_times: i32) -> Self {
         let mut bodies = SmallVec::new();
         bodies.push(half.offset.queue_offset.to_string());
-        if half.offset.origin_offset != half.offset.queue_offset {
+        if half.offset.original_queue_offset != half.offset.queue_offset {
             // Also finish the original message, so that a late response for it is recognized after
             // a restart.
-            bodies.push(half.offset.origin_offset.to_string());
+            bodies.push(half.offset.original_queue_offset.to_string());
         }
         Self {
             bodies,

@@ -4,7 +4,7 @@
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
-use broker_core::transaction::{HalfMessageOffsetAndOrigin, HalfMessageState};
+use broker_core::transaction::{HalfMessageAndOriginalOffsets, HalfMessageState};
 use protocol::message::MessageRecordView;
 use protocol::response_code;
 use store::{MessageStore, ReadError};
@@ -72,7 +72,7 @@ pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
 /// An op message cannot be read, or this broker is no longer the master.
 pub(super) fn logged_state(
     broker: &BrokerState,
-    half: HalfMessageOffsetAndOrigin,
+    half: HalfMessageAndOriginalOffsets,
 ) -> Result<HalfMessageState, RequestError> {
     let store = &broker.store;
     let unknown = || {
@@ -99,7 +99,7 @@ pub(super) fn logged_state(
         let op = MessageRecordView::parse(&bytes).map_err(|_| unknown())?;
         for (offset, state) in op_states(&op) {
             if state == HalfMessageState::Finished
-                && [half.queue_offset, half.origin_offset].contains(&offset)
+                && [half.queue_offset, half.original_queue_offset].contains(&offset)
             {
                 return Ok(state);
             }

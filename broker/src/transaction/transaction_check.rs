@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::client::ClientSession;
+use broker_core::client::GrpcClientSession;
 use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
-use broker_core::service::{NextServiceStep, Service, ServiceSignal};
+use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
 use broker_core::transaction::{
-    FinishHalfMessageOutcome, HalfAndOpConsumerOffsets, HalfMessageOffsetAndOrigin,
+    FinishHalfMessageOutcome, HalfAndOpConsumerOffsets, HalfMessageAndOriginalOffsets,
     HalfMessageTableLoader, TransactionQueueMaxOffsets,
 };
 use bytes::Bytes;
@@ -32,7 +32,9 @@ use protocol::{RemotingCommand, request_code};
 use remoting::Connection;
 use store::{PutError, ReadError};
 
-use super::half_queue::{HalfMessageMoveReason, discard, is_of_deleted_topic, move_half_messages};
+use super::half_queue::{
+    HalfMessageRequeueReason, discard, is_of_deleted_topic, move_half_messages,
+};
 use super::op_queue::{first_op_after, positions};
 use crate::append::half_message::{
     HalfMessage, TransactionCheckAction, TransactionCheckParams, op_states,
@@ -96,18 +98,18 @@ pub(crate) struct TransactionCheckService {
 #[derive(Clone, Copy)]
 struct TransactionCheckImmunity {
     until_ms: i64,
-    phy_offset: u64,
+    half_message_phy_offset: u64,
 }
 
-type CheckImmuneHalfMessages = HashMap<i64, TransactionCheckImmunity>;
+type CheckImmunityByHalfOffset = HashMap<i64, TransactionCheckImmunity>;
 
 /// What the thread keeps between two calls of [`TransactionCheckService::step`].
 struct TransactionCheckWorkerState {
-    immune: CheckImmuneHalfMessages,
+    immune_half_messages: CheckImmunityByHalfOffset,
     /// When producers were last asked, on the monotonic clock.
     last_check_at: Duration,
     /// On an acting master: no other master has taken a message in the last step.
-    is_escape_failing: bool,
+    is_remote_escape_failing: bool,
 }
 
 /// The running service.
@@ -118,16 +120,16 @@ struct TransactionCheckWorker {
 }
 
 impl Service for TransactionCheckWorker {
-    fn signal(&self) -> &Arc<ServiceSignal> {
+    fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         self.service.state.half_messages.signal()
     }
 
-    fn step(&mut self) -> NextServiceStep {
+    fn step(&mut self) -> ServiceNextStepSchedule {
         match &self.destination {
             DueMessageDestination::OwnLog => self.service.step(&mut self.state),
             DueMessageDestination::OtherMasters(others) => self
                 .service
-                .escape_step(&**others, &mut self.state.is_escape_failing),
+                .escape_step(&**others, &mut self.state.is_remote_escape_failing),
         }
     }
 
@@ -146,9 +148,9 @@ impl TransactionCheckService {
 
     pub(crate) fn service(self, destination: DueMessageDestination) -> impl Service {
         let state = TransactionCheckWorkerState {
-            immune: CheckImmuneHalfMessages::new(),
+            immune_half_messages: CheckImmunityByHalfOffset::new(),
             last_check_at: self.state.node.clock.monotonic(),
-            is_escape_failing: false,
+            is_remote_escape_failing: false,
         };
         TransactionCheckWorker {
             service: self,
@@ -161,30 +163,30 @@ impl TransactionCheckService {
         self.state.half_messages.signal().is_stopped()
     }
 
-    fn step(&self, work: &mut TransactionCheckWorkerState) -> NextServiceStep {
+    fn step(&self, work: &mut TransactionCheckWorkerState) -> ServiceNextStepSchedule {
         let clock = &self.state.node.clock;
         let table = &self.state.half_messages;
         if !self.state.state_log.is_writer() {
             // A slave may have handed the open transactions to another master.
-            return NextServiceStep::Retry(RETRY_AFTER);
+            return ServiceNextStepSchedule::Retry(RETRY_AFTER);
         }
         if !table.is_loaded() {
-            work.immune.clear();
+            work.immune_half_messages.clear();
             // First wait until everything that was received from the previous master is in its
             // queues.
-            let (store, acks) = (&self.state.store, &self.state.acks);
+            let (store, acks) = (&self.state.store, &self.state.pending_send_acks);
             let is_complete = self
                 .state
                 .wait_written(store.appended_offset(), acks.epoch());
             if !is_complete || !self.take_over_from_rocksdb() || !self.read_queues() {
-                return NextServiceStep::Retry(RETRY_AFTER);
+                return ServiceNextStepSchedule::Retry(RETRY_AFTER);
             }
         }
         let interval = self.state.node.config().transaction_check_interval;
         let interval = Duration::from_millis(interval.unsigned_abs());
         if clock.monotonic() >= work.last_check_at + interval {
             work.last_check_at = clock.monotonic();
-            if let Err(error) = self.check_round(&mut work.immune) {
+            if let Err(error) = self.check_round(&mut work.immune_half_messages) {
                 tracing::warn!(%error, "producers are asked for open transactions in the next round");
             }
         }
@@ -195,7 +197,7 @@ impl TransactionCheckService {
         }
         self.advance();
         let rest = (work.last_check_at + interval).saturating_sub(clock.monotonic());
-        NextServiceStep::After(rest.min(ADVANCE_INTERVAL))
+        ServiceNextStepSchedule::After(rest.min(ADVANCE_INTERVAL))
     }
 
     /// Reads the states of the half messages from the two queues. Returns false if that was
@@ -256,7 +258,7 @@ impl TransactionCheckService {
                 Ok(()) => {
                     // The op messages also finish the originals of copies, so they are read, too.
                     half_messages.forget_escaped();
-                    let epoch = self.state.acks.epoch();
+                    let epoch = self.state.pending_send_acks.epoch();
                     return self.state.wait_written(store.appended_offset(), epoch)
                         && self.read_queues();
                 }
@@ -310,7 +312,7 @@ impl TransactionCheckService {
     fn release(&self, position: u64) -> Result<(), PutError> {
         let (store, table) = (&self.state.store, &self.state.half_messages);
         let end = store.max_offset(TRANS_HALF_TOPIC, 0);
-        let mut batch = HalfMessageMoveBatch::default();
+        let mut batch = HalfMessageRequeueBatch::default();
         let mut from = 0;
         while let Some(offset) = table.open(from, end, 1).pop() {
             from = offset + 1;
@@ -324,7 +326,7 @@ impl TransactionCheckService {
                 break;
             }
             if !self.drop_if_deleted(&half, end)? {
-                self.add_move(&mut batch, bytes, HalfMessageMoveReason::Forward)?;
+                self.add_move(&mut batch, bytes, HalfMessageRequeueReason::Forward)?;
             }
         }
         self.execute_batch(&batch)?;
@@ -344,9 +346,9 @@ impl TransactionCheckService {
     fn open_half_message(&self, offset: i64, end: i64) -> Option<Bytes> {
         let bytes = self.half_message_at(offset).ok()?;
         if bytes.is_none() {
-            let gone = HalfMessageOffsetAndOrigin {
+            let gone = HalfMessageAndOriginalOffsets {
                 queue_offset: offset,
-                origin_offset: offset,
+                original_queue_offset: offset,
             };
             self.state.half_messages.mark_moved(gone, end);
             tracing::warn!(offset, "an open half message is gone from the log");
@@ -357,13 +359,13 @@ impl TransactionCheckService {
     /// Adds a half message to the batch, and executes the batch when it is full.
     fn add_move(
         &self,
-        batch: &mut HalfMessageMoveBatch,
+        batch: &mut HalfMessageRequeueBatch,
         bytes: Bytes,
-        to: HalfMessageMoveReason,
+        to: HalfMessageRequeueReason,
     ) -> Result<(), PutError> {
         batch.bytes += bytes.len();
-        batch.moves.push((bytes, to));
-        if batch.moves.len() == BATCH_MESSAGES || batch.bytes >= BATCH_BYTES {
+        batch.records_with_reason.push((bytes, to));
+        if batch.records_with_reason.len() == BATCH_MESSAGES || batch.bytes >= BATCH_BYTES {
             self.execute_batch(&std::mem::take(batch))?;
         }
         Ok(())
@@ -389,18 +391,18 @@ impl TransactionCheckService {
 
     /// Checks all half messages that are open at the start of the round, up to the first that is
     /// too new.
-    fn check_round(&self, immune: &mut CheckImmuneHalfMessages) -> Result<(), PutError> {
+    fn check_round(&self, immune: &mut CheckImmunityByHalfOffset) -> Result<(), PutError> {
         let BrokerState { node, store, .. } = &*self.state;
         let config = node.config();
         let round = TransactionCheckParams {
             now_ms: node.clock.now_ms(),
-            timeout_ms: config.transaction_time_out,
-            check_max: config.transaction_check_max,
+            transaction_timeout_ms: config.transaction_time_out,
+            max_check_times: config.transaction_check_max,
             file_reserved_ms: i64::from(config.file_reserved_time).saturating_mul(3_600_000),
         };
         let end = store.max_offset(TRANS_HALF_TOPIC, 0);
         let mut from = 0;
-        let mut batch = HalfMessageMoveBatch::default();
+        let mut batch = HalfMessageRequeueBatch::default();
         'round: loop {
             let offsets = self.state.half_messages.open(from, end, BATCH_MESSAGES);
             let Some(last) = offsets.last() else { break };
@@ -411,7 +413,7 @@ impl TransactionCheckService {
                 }
                 if let Some(known) = immune.get(&offset)
                     && round.now_ms < known.until_ms
-                    && !self.is_left_behind(offset, known.phy_offset, end)
+                    && !self.is_left_behind(offset, known.half_message_phy_offset, end)
                 {
                     continue;
                 }
@@ -428,17 +430,17 @@ impl TransactionCheckService {
                 let phy_offset = u64::try_from(half.record.physical_offset).unwrap_or(0);
                 let to = match half.examine(&round) {
                     TransactionCheckAction::EndRound => break 'round,
-                    TransactionCheckAction::GiveUp => HalfMessageMoveReason::GiveUp,
+                    TransactionCheckAction::GiveUp => HalfMessageRequeueReason::GiveUp,
                     TransactionCheckAction::Check(times)
                         if matches!(self.producer(&half, times), ProducerAvailability::Busy) =>
                     {
                         break 'round;
                     }
-                    TransactionCheckAction::Check(times) => HalfMessageMoveReason::Check(times),
+                    TransactionCheckAction::Check(times) => HalfMessageRequeueReason::Check(times),
                     TransactionCheckAction::Wait(_)
                         if self.is_left_behind(offset, phy_offset, end) =>
                     {
-                        HalfMessageMoveReason::Forward
+                        HalfMessageRequeueReason::Forward
                     }
                     TransactionCheckAction::Wait(until_ms) => {
                         if immune.len() < MAX_IMMUNE {
@@ -446,7 +448,7 @@ impl TransactionCheckService {
                                 offset,
                                 TransactionCheckImmunity {
                                     until_ms,
-                                    phy_offset,
+                                    half_message_phy_offset: phy_offset,
                                 },
                             );
                         }
@@ -481,11 +483,11 @@ impl TransactionCheckService {
     }
 
     /// Appends the copies, waits until they are in their queues, and asks the producers.
-    fn execute_batch(&self, batch: &HalfMessageMoveBatch) -> Result<(), PutError> {
+    fn execute_batch(&self, batch: &HalfMessageRequeueBatch) -> Result<(), PutError> {
         let table = &self.state.half_messages;
         let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
-        let moves: Vec<(HalfMessage<'_>, HalfMessageMoveReason)> = batch
-            .moves
+        let moves: Vec<(HalfMessage<'_>, HalfMessageRequeueReason)> = batch
+            .records_with_reason
             .iter()
             .filter_map(|(bytes, to)| Some((HalfMessage::parse(bytes)?, *to)))
             .filter(|(half, _)| table.mark_moved(half.offset, end))
@@ -495,12 +497,12 @@ impl TransactionCheckService {
 
     fn carry_out_moves(
         &self,
-        moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
+        moves: &[(HalfMessage<'_>, HalfMessageRequeueReason)],
     ) -> Result<(), PutError> {
         if moves.is_empty() {
             return Ok(());
         }
-        let epoch = self.state.acks.epoch();
+        let epoch = self.state.pending_send_acks.epoch();
         let appended = match move_half_messages(&self.state, moves) {
             Ok(appended) => appended,
             Err(
@@ -533,7 +535,7 @@ impl TransactionCheckService {
         let mut asked = 0;
         for (at, (half, to)) in moves.iter().enumerate() {
             match to {
-                HalfMessageMoveReason::Check(times) => {
+                HalfMessageRequeueReason::Check(times) => {
                     let Some(copy) = appended.records.get(at) else {
                         continue;
                     };
@@ -546,7 +548,7 @@ impl TransactionCheckService {
                     let properties = half.copied_properties(Some(*times));
                     asked += u32::from(self.send_check_request(half, *times, &place, &properties));
                 }
-                HalfMessageMoveReason::GiveUp => {
+                HalfMessageRequeueReason::GiveUp => {
                     tracing::warn!(
                         topic = half.real_topic,
                         group = half.producer_group,
@@ -554,7 +556,7 @@ impl TransactionCheckService {
                         "a half message was checked too often, or is too old: moved to TRANS_CHECK_MAX_TIME_TOPIC"
                     );
                 }
-                HalfMessageMoveReason::Forward => {}
+                HalfMessageRequeueReason::Forward => {}
             }
         }
         if asked > 0 {
@@ -566,7 +568,7 @@ impl TransactionCheckService {
         Ok(())
     }
 
-    fn reopen(&self, moves: &[(HalfMessage<'_>, HalfMessageMoveReason)]) {
+    fn reopen(&self, moves: &[(HalfMessage<'_>, HalfMessageRequeueReason)]) {
         for (half, _) in moves {
             self.state.half_messages.reopen(half.offset);
         }
@@ -578,11 +580,11 @@ impl TransactionCheckService {
     fn cannot_be_copied(
         &self,
         half: &HalfMessage<'_>,
-        to: HalfMessageMoveReason,
+        to: HalfMessageRequeueReason,
         error: &PutError,
     ) {
         tracing::warn!(topic = half.real_topic, offset = half.offset.queue_offset, %error, "a half message cannot be copied");
-        if to == HalfMessageMoveReason::GiveUp {
+        if to == HalfMessageRequeueReason::GiveUp {
             return;
         }
         self.state.half_messages.reopen(half.offset);
@@ -646,7 +648,7 @@ impl TransactionCheckService {
         let unique_key = half.unique_key().map(str::to_owned);
         let id = MessageId {
             host: place.store_host,
-            offset: place.phy_offset,
+            phy_offset: place.phy_offset,
         };
         let header = CheckTransactionStateRequestHeader {
             topic: Some(TRANS_HALF_TOPIC.to_owned()),
@@ -668,7 +670,7 @@ impl TransactionCheckService {
     /// be able to answer, for example a producer of normal messages with the same group name.
     fn producer(&self, half: &HalfMessage<'_>, times: i32) -> ProducerAvailability {
         let clients = &self.state.clients;
-        let turn = half.offset.origin_offset.wrapping_add(times.into());
+        let turn = half.offset.original_queue_offset.wrapping_add(times.into());
         let turn = usize::try_from(turn).unwrap_or(0);
         // Anybody can join a producer group, and the question contains the message.
         let authorizer = Authorizer::of(&self.state);
@@ -697,8 +699,8 @@ impl TransactionCheckService {
 
 /// Half messages that are copied together.
 #[derive(Default)]
-struct HalfMessageMoveBatch {
-    moves: Vec<(Bytes, HalfMessageMoveReason)>,
+struct HalfMessageRequeueBatch {
+    records_with_reason: Vec<(Bytes, HalfMessageRequeueReason)>,
     bytes: usize,
 }
 
@@ -712,7 +714,7 @@ struct HalfMessagePosition {
 
 enum ProducerChannel {
     Remoting(Arc<Connection>),
-    Grpc(Arc<dyn ClientSession>),
+    Grpc(Arc<dyn GrpcClientSession>),
 }
 
 /// The producer of a group that can be asked, if any.

@@ -84,7 +84,7 @@ fn read(store: &MessageStore) -> (usize, f64) {
         else {
             break;
         };
-        read += result.count as usize;
+        read += result.message_count as usize;
         offset = result.next_begin_offset;
     }
     (read, begin.elapsed().as_secs_f64())

@@ -72,8 +72,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             println!(
                 "open {:.3} s, {} records read, {} queues; all queues loaded in {:.3} s: {total} messages",
                 opened.as_secs_f64(),
-                stats.recovered_records,
-                stats.queues,
+                stats.recovery_scanned_record_count,
+                stats.consume_queue_count,
                 begin.elapsed().as_secs_f64()
             );
             // Ends as if killed.

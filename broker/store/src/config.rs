@@ -45,16 +45,16 @@ pub struct StoreConfig {
     pub flush_thorough_interval: Duration,
     /// With ASYNC_FLUSH, writing to disk starts early when this many bytes are waiting. Default: 16
     /// MiB.
-    pub write_back_bytes: u64,
+    pub early_flush_threshold_bytes: u64,
     /// Appends fail with `Busy` when more than this many bytes are written but not flushed.
     /// Default: 256 MiB.
     pub max_unflushed_bytes: u64,
     /// Size of the buffer that keeps the end of the log in memory. Its memory is used only when
     /// needed. Default: 32 MiB.
-    pub tail_ring_bytes: usize,
+    pub tail_cache_bytes: usize,
     /// The memory limit of the process in bytes, which the page cache of its files counts towards.
     /// Default: none, so the machine's memory.
-    pub memory_limit: Option<u64>,
+    pub process_memory_limit_bytes: Option<u64>,
     /// `maxMessageSize`: limit for the body. A record may be 64 KiB longer. Default: 4 MiB.
     pub max_message_size: usize,
     /// `maxHashSlotNum`. Default: 5,000,000.
@@ -95,10 +95,10 @@ pub struct StoreConfig {
     pub read_ahead: bool,
     /// `offsetCheckInSlave` on a slave: with false, offsets outside the queue are not corrected.
     /// Default: true.
-    pub correct_offsets: bool,
+    pub corrects_out_of_range_offsets: bool,
     /// `enableLmq` and `enableMultiDispatch`: records are also in the light queues that they name.
     /// Default: false.
-    pub light_queues: bool,
+    pub enable_lmq: bool,
     /// `maxLmqConsumeQueueNum` with `enableLmqQuota`. Default: no limit.
     pub max_light_queues: usize,
     /// `messageDelayLevel` in milliseconds, starting with level 1. Recovery calculates due times
@@ -106,7 +106,7 @@ pub struct StoreConfig {
     pub delay_levels_ms: Vec<i64>,
     /// With false, the store starts no threads, and its owner does their work with
     /// [`MessageStore::step`](crate::MessageStore::step). For simulations. Default: true.
-    pub background_threads: bool,
+    pub spawns_background_threads: bool,
     /// With true, retention deletes nothing before
     /// [`MessageStore::set_deletion_guard`](crate::MessageStore::set_deletion_guard). Default:
     /// false.
@@ -129,10 +129,10 @@ impl StoreConfig {
             flush_interval: Duration::from_millis(500),
             flush_least_pages: 4,
             flush_thorough_interval: Duration::from_secs(10),
-            write_back_bytes: 16 << 20,
+            early_flush_threshold_bytes: 16 << 20,
             max_unflushed_bytes: 256 << 20,
-            tail_ring_bytes: 32 << 20,
-            memory_limit: None,
+            tail_cache_bytes: 32 << 20,
+            process_memory_limit_bytes: None,
             max_message_size: 4 << 20,
             max_hash_slot_num: 5_000_000,
             max_index_num: 20_000_000,
@@ -152,8 +152,8 @@ impl StoreConfig {
             max_transfer_count_on_disk: 8,
             access_message_in_memory_max_ratio: 40,
             read_ahead: true,
-            correct_offsets: true,
-            light_queues: false,
+            corrects_out_of_range_offsets: true,
+            enable_lmq: false,
             max_light_queues: usize::MAX,
             delay_levels_ms: vec![
                 S,
@@ -175,7 +175,7 @@ impl StoreConfig {
                 H,
                 2 * H,
             ],
-            background_threads: true,
+            spawns_background_threads: true,
             requires_deletion_guard: false,
         }
     }

@@ -22,9 +22,11 @@ use runtime::sync::{Mutex, RwLock};
 
 use crate::commit_log::lmq::is_light_queue;
 use crate::commit_log::record;
-use crate::commit_log::record::{PeekedCommitLogRecord, StoredRecord};
+use crate::commit_log::record::{CommitLogRecordPeekResult, StoredRecord};
 use crate::commit_log::segment::{CommitLogSegments, file_name, numbered_files};
-use crate::consume_queue::queue_table::{ExpectedQueueOffsetRange, ExpectedQueueOffsetRanges};
+use crate::consume_queue::queue_table::{
+    CheckpointedQueueOffsetRange, CheckpointedQueueOffsetRanges,
+};
 use crate::error::StoreError;
 use crate::fs::disk::{Disk, read_full_at, write_all_at, zero_from};
 
@@ -79,20 +81,20 @@ pub(crate) struct ConsumeQueueStore {
     file_size: u64,
     disk: Arc<dyn Disk>,
     log: Arc<CommitLogSegments>,
-    topics: RwLock<ConsumeQueueTable>,
-    pub(crate) light: LightQueueIndex,
+    queues_by_topic: RwLock<ConsumeQueueTable>,
+    pub(crate) light_queue_index: LightQueueIndex,
     /// The part of `unwritten_units` that belongs to light queues.
     unwritten_light_units: AtomicUsize,
-    next_id: AtomicU64,
+    next_queue_instance_id: AtomicU64,
     open_files: Mutex<OpenFileCache>,
-    dirty: Mutex<Vec<Arc<ConsumeQueue>>>,
+    dirty_queues: Mutex<Vec<Arc<ConsumeQueue>>>,
     /// Number of units that are in memory but not in files.
     unwritten_units: AtomicUsize,
     /// Units that point to this position or beyond are obsolete. They are removed when their queue
     /// is loaded.
-    obsolete_from_phy_offset: AtomicU64,
+    truncate_units_from_phy_offset: AtomicU64,
     /// The least content that queues must have which are not loaded yet.
-    expected_ranges: Mutex<ExpectedQueueOffsetRanges>,
+    checkpointed_ranges: Mutex<CheckpointedQueueOffsetRanges>,
     delay_levels_ms: Vec<i64>,
     pub(crate) on_load: OnceLock<ConsumeQueueLoadListener>,
     /// Locked while files are written, cut or deleted.
@@ -172,19 +174,19 @@ impl ConsumeQueueStore {
             file_size,
             disk,
             log,
-            light,
+            light_queue_index: light,
             unwritten_light_units: AtomicUsize::new(0),
-            topics: RwLock::new(topics),
-            next_id: AtomicU64::new(0),
+            queues_by_topic: RwLock::new(topics),
+            next_queue_instance_id: AtomicU64::new(0),
             open_files: Mutex::new(OpenFileCache {
-                limit: descriptor_limit.max(16),
-                open: HashMap::new(),
+                max_open_files: descriptor_limit.max(16),
+                files_by_queue_and_position: HashMap::new(),
                 lru_counter: 0,
             }),
-            dirty: Mutex::new(Vec::new()),
+            dirty_queues: Mutex::new(Vec::new()),
             unwritten_units: AtomicUsize::new(0),
-            obsolete_from_phy_offset: AtomicU64::new(u64::MAX),
-            expected_ranges: Mutex::new(ExpectedQueueOffsetRanges::new()),
+            truncate_units_from_phy_offset: AtomicU64::new(u64::MAX),
+            checkpointed_ranges: Mutex::new(CheckpointedQueueOffsetRanges::new()),
             delay_levels_ms,
             on_load: OnceLock::new(),
             flush_state: Mutex::new(ConsumeQueueFlushState::default()),
@@ -192,7 +194,7 @@ impl ConsumeQueueStore {
     }
 
     pub(crate) fn set_obsolete_from(&self, position: u64) {
-        self.obsolete_from_phy_offset
+        self.truncate_units_from_phy_offset
             .store(position, Ordering::Release);
     }
 
@@ -201,11 +203,15 @@ impl ConsumeQueueStore {
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.topics.read().values().map(BTreeMap::len).sum()
+        self.queues_by_topic
+            .read()
+            .values()
+            .map(BTreeMap::len)
+            .sum()
     }
 
     pub(crate) fn contains(&self, topic: &str, queue_id: i32) -> bool {
-        let topics = self.topics.read();
+        let topics = self.queues_by_topic.read();
         topics
             .get(topic)
             .is_some_and(|queues| queues.contains_key(&queue_id))
@@ -214,7 +220,7 @@ impl ConsumeQueueStore {
     /// Number of queues that have files; all light queues count as one. The next start must find
     /// as many.
     pub(crate) fn count_on_disk(&self) -> usize {
-        let topics = self.topics.read();
+        let topics = self.queues_by_topic.read();
         let with_files = topics
             .values()
             .flat_map(BTreeMap::values)
@@ -223,11 +229,11 @@ impl ConsumeQueueStore {
                 LazyConsumeQueue::Loaded(queue) => queue.has_files(),
             })
             .count();
-        with_files + usize::from(self.light.has_files())
+        with_files + usize::from(self.light_queue_index.has_files())
     }
 
     pub(crate) fn names(&self) -> BTreeMap<String, Vec<i32>> {
-        let topics = self.topics.read();
+        let topics = self.queues_by_topic.read();
         topics
             .iter()
             .map(|(topic, queues)| (topic.to_string(), queues.keys().copied().collect()))
@@ -236,7 +242,7 @@ impl ConsumeQueueStore {
 
     /// Topics that have queues, without those that `leave_out` accepts.
     pub(crate) fn topics_except(&self, leave_out: impl Fn(&str) -> bool) -> Vec<String> {
-        let topics = self.topics.read();
+        let topics = self.queues_by_topic.read();
         topics
             .keys()
             .map(|topic| &**topic)
@@ -246,7 +252,7 @@ impl ConsumeQueueStore {
     }
 
     pub(crate) fn queues_of(&self, topic: &str) -> Vec<i32> {
-        self.topics
+        self.queues_by_topic
             .read()
             .get(topic)
             .map(|queues| queues.keys().copied().collect())
@@ -256,8 +262,8 @@ impl ConsumeQueueStore {
     /// The offset that the next record will get, or 0 if the queue does not exist. Returns `None`
     /// if that requires reading its files.
     pub(crate) fn cached_end_offset(&self, topic: &str, queue_id: i32) -> Option<i64> {
-        if self.light.owns(topic) {
-            let info = self.light.info(topic).filter(|_| queue_id == 0);
+        if self.light_queue_index.owns(topic) {
+            let info = self.light_queue_index.info(topic).filter(|_| queue_id == 0);
             return Some(info.map_or(0, |info| info.next_append_offset));
         }
         let slot = self.slot(topic, queue_id);
@@ -279,7 +285,11 @@ impl ConsumeQueueStore {
     }
 
     fn slot(&self, topic: &str, queue_id: i32) -> Option<Arc<RwLock<LazyConsumeQueue>>> {
-        self.topics.read().get(topic)?.get(&queue_id).cloned()
+        self.queues_by_topic
+            .read()
+            .get(topic)?
+            .get(&queue_id)
+            .cloned()
     }
 
     /// Returns false if the queue's files have been read, or it has none.
@@ -299,8 +309,8 @@ impl ConsumeQueueStore {
         topic: &str,
         queue_id: i32,
     ) -> Result<Option<Arc<ConsumeQueue>>, StoreError> {
-        if self.light.owns(topic) {
-            return Ok(self.light.find(topic).filter(|_| queue_id == 0));
+        if self.light_queue_index.owns(topic) {
+            return Ok(self.light_queue_index.find(topic).filter(|_| queue_id == 0));
         }
         self.find_in_files(topic, queue_id)
     }
@@ -311,7 +321,7 @@ impl ConsumeQueueStore {
         queue_id: i32,
     ) -> Result<Option<Arc<ConsumeQueue>>, StoreError> {
         let slot = self
-            .topics
+            .queues_by_topic
             .read()
             .get(topic)
             .and_then(|queues| queues.get(&queue_id))
@@ -321,9 +331,9 @@ impl ConsumeQueueStore {
     }
 
     pub(crate) fn get(&self, topic: &str, queue_id: i32) -> Result<Arc<ConsumeQueue>, StoreError> {
-        if self.light.owns(topic) {
+        if self.light_queue_index.owns(topic) {
             return match queue_id {
-                0 => Ok(self.light.get(topic)),
+                0 => Ok(self.light_queue_index.get(topic)),
                 _ => Err(StoreError::Invalid(format!("{topic} has only queue 0"))),
             };
         }
@@ -345,7 +355,7 @@ impl ConsumeQueueStore {
             )));
         }
         let slot = {
-            let mut topics = self.topics.write();
+            let mut topics = self.queues_by_topic.write();
             let queues = match topics.get_mut(topic) {
                 Some(queues) => queues,
                 None => topics.entry(topic.into()).or_default(),
@@ -364,7 +374,7 @@ impl ConsumeQueueStore {
 
     fn new_queue(&self, topic: &str, queue_id: i32) -> ConsumeQueue {
         ConsumeQueue {
-            id: self.next_id.fetch_add(1, Ordering::Relaxed),
+            instance_id: self.next_queue_instance_id.fetch_add(1, Ordering::Relaxed),
             dir: self.root.join(topic).join(queue_id.to_string()),
             ..ConsumeQueue::new(topic, queue_id, 0..0)
         }
@@ -394,7 +404,8 @@ impl ConsumeQueueStore {
     /// [`LightQueueIndex::push`] for a handle.
     pub(crate) fn push_light(&self, queue: &ConsumeQueue, offset: i64, unit: CqUnit, time: i64) {
         if !queue.is_deleted() {
-            self.light.push(queue.topic(), offset, unit, time);
+            self.light_queue_index
+                .push(queue.topic(), offset, unit, time);
             self.unwritten_units.fetch_add(1, Ordering::Relaxed);
             self.unwritten_light_units.fetch_add(1, Ordering::Release);
         }
@@ -438,23 +449,23 @@ impl ConsumeQueueStore {
             } else {
                 per_file
             };
-            if inner.file_start_positions.is_empty() && inner.tail.is_empty()
+            if inner.file_start_positions.is_empty() && inner.cached_tail_units.is_empty()
                 || offset - max > bridged
             {
                 if max > 0 {
                     tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max, offset, "the queue continues after a gap");
                 }
                 self.unwritten_units.fetch_sub(
-                    (max - inner.written_offset).max(0) as usize,
+                    (max - inner.written_until_queue_offset).max(0) as usize,
                     Ordering::Relaxed,
                 );
-                inner.tail.clear();
-                inner.tail_start = offset;
-                inner.written_offset = offset;
+                inner.cached_tail_units.clear();
+                inner.cached_tail_start_offset = offset;
+                inner.written_until_queue_offset = offset;
                 queue.min_offset.store(offset, Ordering::Release);
             } else {
                 for _ in max..offset {
-                    inner.tail.push_back(CqUnit::FILLER);
+                    inner.cached_tail_units.push_back(CqUnit::FILLER);
                 }
                 // All units before the gap are expired, so the minimum moves behind the gap.
                 if queue.min_offset.load(Ordering::Relaxed) >= max {
@@ -464,12 +475,14 @@ impl ConsumeQueueStore {
                     .fetch_add((offset - max) as usize, Ordering::Relaxed);
             }
         }
-        inner.tail.push_back(unit);
+        inner.cached_tail_units.push_back(unit);
         queue.max_offset.store(offset + 1, Ordering::Release);
         drop(inner);
         self.unwritten_units.fetch_add(1, Ordering::Relaxed);
-        if !queue.dirty.load(Ordering::Relaxed) && !queue.dirty.swap(true, Ordering::AcqRel) {
-            self.dirty.lock().push(queue.clone());
+        if !queue.has_unwritten_units.load(Ordering::Relaxed)
+            && !queue.has_unwritten_units.swap(true, Ordering::AcqRel)
+        {
+            self.dirty_queues.lock().push(queue.clone());
         }
         Ok(())
     }
@@ -478,7 +491,7 @@ impl ConsumeQueueStore {
     /// after them.
     pub(crate) fn sync_next_offset(&self, queue: &ConsumeQueue) {
         queue
-            .next_offset
+            .next_append_offset
             .store(queue.max_offset(), Ordering::Relaxed);
     }
 
@@ -529,15 +542,17 @@ impl ConsumeQueueStore {
         count: usize,
         out: &mut Vec<CqUnit>,
     ) -> io::Result<()> {
-        if queue.is_light {
-            return self.light.units(queue.topic(), offset, count, out);
+        if queue.is_light_queue {
+            return self
+                .light_queue_index
+                .units(queue.topic(), offset, count, out);
         }
         if offset < 0 || offset >= queue.max_offset() || queue.units_in_memory(offset, count, out) {
             return Ok(());
         }
         let at = offset as u64 * UNIT as u64;
         let base = at - at % self.file_size;
-        let tail_start = queue.inner.lock().tail_start;
+        let tail_start = queue.inner.lock().cached_tail_start_offset;
         let on_file = usize::try_from(tail_start - offset).unwrap_or(0);
         let count = count
             .min(on_file)
@@ -560,7 +575,7 @@ impl ConsumeQueueStore {
             let inner = queue.inner.lock();
             match inner.file_start_positions.first() {
                 Some(base) => (base / UNIT as u64) as i64,
-                None => inner.tail_start,
+                None => inner.cached_tail_start_offset,
             }
         };
         let min = partition(first, max, |i| {
@@ -580,7 +595,7 @@ impl ConsumeQueueStore {
 
     /// Makes the loaded queues of a topic refuse or accept records.
     pub(crate) fn set_topic_blocked(&self, topic: &str, refused: bool) {
-        if let Some(queues) = self.topics.read().get(topic) {
+        if let Some(queues) = self.queues_by_topic.read().get(topic) {
             for slot in queues.values() {
                 if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
                     queue.mark(REFUSED, refused);
@@ -611,7 +626,11 @@ impl ConsumeQueueStore {
         let mut inner = queue.inner.lock();
         self.discard_units(&mut work, queue, &mut inner, end);
         inner.file_start_positions.clear();
-        for offset in [&queue.min_offset, &queue.max_offset, &queue.next_offset] {
+        for offset in [
+            &queue.min_offset,
+            &queue.max_offset,
+            &queue.next_append_offset,
+        ] {
             offset.store(end, Ordering::Release);
         }
         drop(inner);
@@ -631,24 +650,28 @@ impl ConsumeQueueStore {
         inner: &mut ConsumeQueueInner,
         end: i64,
     ) {
-        let unwritten = (queue.max_offset() - inner.written_offset).max(0) as usize;
+        let unwritten = (queue.max_offset() - inner.written_until_queue_offset).max(0) as usize;
         self.unwritten_units.fetch_sub(unwritten, Ordering::Relaxed);
-        (inner.written_offset, inner.tail_start) = (end, end);
-        inner.tail.clear();
+        (
+            inner.written_until_queue_offset,
+            inner.cached_tail_start_offset,
+        ) = (end, end);
+        inner.cached_tail_units.clear();
         self.open_files
             .lock()
-            .open
-            .retain(|(id, _), _| *id != queue.id);
-        work.unsynced_files.retain(|(id, ..)| *id != queue.id);
+            .files_by_queue_and_position
+            .retain(|(id, _), _| *id != queue.instance_id);
+        work.unsynced_files
+            .retain(|(id, ..)| *id != queue.instance_id);
     }
 
     /// Removes a topic's queues and their directory.
     pub(crate) fn delete_topic(&self, topic: &str) -> Result<(), StoreError> {
         let mut work = self.flush_state.lock();
-        let Some(queues) = self.topics.write().remove(topic) else {
+        let Some(queues) = self.queues_by_topic.write().remove(topic) else {
             return Ok(());
         };
-        self.expected_ranges
+        self.checkpointed_ranges
             .lock()
             .retain(|(name, _), _| name != topic);
         for slot in queues.values() {
@@ -666,7 +689,7 @@ impl ConsumeQueueStore {
         for topic in self.names().into_keys() {
             self.delete_topic(&topic)?;
         }
-        self.light.clear()
+        self.light_queue_index.clear()
     }
 }
 

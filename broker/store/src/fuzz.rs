@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use crate::clock::SystemClock;
 use crate::commit_log::record;
-use crate::commit_log::record::{PeekedCommitLogRecord, StoredRecord};
+use crate::commit_log::record::{CommitLogRecordPeekResult, StoredRecord};
 use crate::commit_log::segment::{CommitLogSegments, file_name};
 use crate::consume_queue::light::LightQueueIndex;
 use crate::consume_queue::{ConsumeQueueStore, CqUnit, UNIT, queue_table};
 use crate::fs::disk::RealDisk;
-use crate::index::{IndexService, LastShutdownKind, PendingIndexEntry};
+use crate::index::{IndexService, LastShutdownForIndexRecovery, PendingIndexEntry};
 use crate::recovery::checkpoint::StoreCheckpointFiles;
 
 const SEGMENT: u64 = 4096;
@@ -39,7 +39,7 @@ pub fn record(bytes: &[u8]) {
     assert!(record.size <= bytes.len());
     assert_eq!(
         record::peek(bytes),
-        PeekedCommitLogRecord::Record { size: record.size }
+        CommitLogRecordPeekResult::Record { size: record.size }
     );
     let whole = &bytes[..record.size];
     assert!(StoredRecord::parse(&whole[..record.size - 1], false).is_none());
@@ -175,9 +175,9 @@ pub fn index(bytes: &[u8]) {
     let written = fs::write(dir.path().join("20261121000000000"), &content);
     written.unwrap_or_else(|e| panic!("{e}"));
     let stop = match shape % 3 {
-        0 => LastShutdownKind::Clean,
-        1 => LastShutdownKind::Killed,
-        _ => LastShutdownKind::PowerLost(u64::from(shape)),
+        0 => LastShutdownForIndexRecovery::Clean,
+        1 => LastShutdownForIndexRecovery::Killed,
+        _ => LastShutdownForIndexRecovery::PowerLost(u64::from(shape)),
     };
     let open = |stop| {
         let (disk, clock) = (Arc::new(RealDisk), Arc::new(SystemClock));
@@ -192,7 +192,7 @@ pub fn index(bytes: &[u8]) {
     }
     let last = service.last_phy().unwrap_or(0);
     let requests = (0..50u64).map(|n| PendingIndexEntry {
-        hash: 3,
+        key_hash: 3,
         phy_offset: last.saturating_add(n),
         store_timestamp: 5_000,
     });
@@ -204,7 +204,7 @@ pub fn index(bytes: &[u8]) {
     assert_eq!(found.first(), Some(&newest), "a new entry is found");
     let _ = (service.write(), service.sync());
     drop(service);
-    if let Ok(again) = open(LastShutdownKind::Clean) {
+    if let Ok(again) = open(LastShutdownForIndexRecovery::Clean) {
         let found = again
             .query(3, 64, 5_000, 5_999, u64::MAX)
             .unwrap_or_default();

@@ -77,39 +77,39 @@ impl IndexHeader {
 }
 
 struct IndexEntry {
-    hash: i32,
+    key_hash: i32,
     phy_offset: i64,
     time_diff_seconds: i32,
-    previous_index: i32,
+    previous_entry_in_slot: i32,
 }
 
 impl IndexEntry {
     fn encode(&self) -> [u8; ENTRY] {
         let mut bytes = [0; ENTRY];
-        bytes[..4].copy_from_slice(&self.hash.to_be_bytes());
+        bytes[..4].copy_from_slice(&self.key_hash.to_be_bytes());
         bytes[4..12].copy_from_slice(&self.phy_offset.to_be_bytes());
         bytes[12..16].copy_from_slice(&self.time_diff_seconds.to_be_bytes());
-        bytes[16..].copy_from_slice(&self.previous_index.to_be_bytes());
+        bytes[16..].copy_from_slice(&self.previous_entry_in_slot.to_be_bytes());
         bytes
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         Some(Self {
-            hash: i32_at(bytes, 0)?,
+            key_hash: i32_at(bytes, 0)?,
             phy_offset: i64_at(bytes, 4)?,
             time_diff_seconds: i32_at(bytes, 12)?,
-            previous_index: i32_at(bytes, 16)?,
+            previous_entry_in_slot: i32_at(bytes, 16)?,
         })
     }
 }
 
 #[derive(Clone, Copy)]
-struct IndexLayout {
+struct IndexFileCapacity {
     hash_slots: u32,
     max_entries: u32,
 }
 
-impl IndexLayout {
+impl IndexFileCapacity {
     fn len(self) -> u64 {
         HEADER + u64::from(self.hash_slots) * 4 + u64::from(self.max_entries) * ENTRY as u64
     }
@@ -127,20 +127,20 @@ struct IndexHashSlotPage {
 struct IndexFile {
     path: PathBuf,
     file: File,
-    layout: IndexLayout,
+    layout: IndexFileCapacity,
     header: IndexHeader,
-    pages: Vec<Option<IndexHashSlotPage>>,
+    hash_slot_pages: Vec<Option<IndexHashSlotPage>>,
     /// Encoded entries that are not in the file yet. The first one has the number
     /// `first_unwritten_index`.
     unwritten_entries: Vec<u8>,
-    first_unwritten_index: i32,
-    changed: bool,
-    unsynced: bool,
-    idle_rounds: u32,
+    first_unwritten_entry_number: i32,
+    has_unwritten_changes: bool,
+    needs_fsync: bool,
+    idle_write_rounds: u32,
 }
 
 impl IndexFile {
-    fn create(path: PathBuf, shape: IndexLayout) -> Result<Self, StoreError> {
+    fn create(path: PathBuf, shape: IndexFileCapacity) -> Result<Self, StoreError> {
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -160,23 +160,23 @@ impl IndexFile {
         ))
     }
 
-    fn new(path: PathBuf, file: File, layout: IndexLayout, header: IndexHeader) -> Self {
+    fn new(path: PathBuf, file: File, layout: IndexFileCapacity, header: IndexHeader) -> Self {
         let first_unwritten_index = header.index_count;
         Self {
             path,
             file,
             layout,
             header,
-            pages: Vec::new(),
+            hash_slot_pages: Vec::new(),
             unwritten_entries: Vec::new(),
-            first_unwritten_index,
-            changed: false,
-            unsynced: false,
-            idle_rounds: 0,
+            first_unwritten_entry_number: first_unwritten_index,
+            has_unwritten_changes: false,
+            needs_fsync: false,
+            idle_write_rounds: 0,
         }
     }
 
-    fn open(path: PathBuf, shape: IndexLayout) -> Result<Option<Self>, StoreError> {
+    fn open(path: PathBuf, shape: IndexFileCapacity) -> Result<Option<Self>, StoreError> {
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -216,14 +216,14 @@ impl IndexFile {
 
     fn page(&mut self, slot: u32) -> io::Result<&mut IndexHashSlotPage> {
         let number = (slot / SLOTS_PER_PAGE) as usize;
-        if self.pages.is_empty() {
-            self.pages
+        if self.hash_slot_pages.is_empty() {
+            self.hash_slot_pages
                 .resize_with((self.layout.hash_slots as usize * 4).div_ceil(PAGE), || {
                     None
                 });
         }
         let len = PAGE.min(self.layout.hash_slots as usize * 4 - number * PAGE);
-        let place = &mut self.pages[number];
+        let place = &mut self.hash_slot_pages[number];
         if place.is_none() {
             let mut bytes = Box::new([0; PAGE]);
             read_full_at(
@@ -280,10 +280,10 @@ impl IndexFile {
             .clamp(0, i64::from(i32::MAX)) as i32;
         self.unwritten_entries.extend_from_slice(
             &IndexEntry {
-                hash,
+                key_hash: hash,
                 phy_offset,
                 time_diff_seconds,
-                previous_index,
+                previous_entry_in_slot: previous_index,
             }
             .encode(),
         );
@@ -294,7 +294,7 @@ impl IndexFile {
         self.header.index_count += 1;
         self.header.end_phy_offset = phy_offset;
         self.header.end_timestamp = store_timestamp;
-        self.changed = true;
+        self.has_unwritten_changes = true;
         if self.unwritten_entries.len() >= ENTRY_BUFFER {
             self.write_entries(disk)?;
         }
@@ -307,28 +307,28 @@ impl IndexFile {
                 disk,
                 &self.file,
                 &self.unwritten_entries,
-                self.layout.entry_at(self.first_unwritten_index),
+                self.layout.entry_at(self.first_unwritten_entry_number),
             )?;
             self.unwritten_entries.clear();
-            self.first_unwritten_index = self.header.index_count;
+            self.first_unwritten_entry_number = self.header.index_count;
         }
         Ok(())
     }
 
     /// Writes entries, then slots, then the header. Does not sync.
     fn write(&mut self, disk: &dyn Disk) -> io::Result<()> {
-        if !self.changed {
-            self.idle_rounds += 1;
-            if self.idle_rounds >= IDLE_WRITES {
-                self.pages = Vec::new();
+        if !self.has_unwritten_changes {
+            self.idle_write_rounds += 1;
+            if self.idle_write_rounds >= IDLE_WRITES {
+                self.hash_slot_pages = Vec::new();
                 self.unwritten_entries = Vec::new();
             }
             return Ok(());
         }
-        self.idle_rounds = 0;
+        self.idle_write_rounds = 0;
         self.write_entries(disk)?;
         let slots = self.layout.hash_slots as usize * 4;
-        for (number, page) in self.pages.iter_mut().enumerate() {
+        for (number, page) in self.hash_slot_pages.iter_mut().enumerate() {
             if let Some(page) = page.as_mut().filter(|page| page.dirty) {
                 let len = PAGE.min(slots - number * PAGE);
                 write_all_at(
@@ -341,22 +341,22 @@ impl IndexFile {
             }
         }
         write_all_at(disk, &self.file, &self.header.encode(), 0)?;
-        self.changed = false;
-        self.unsynced = true;
+        self.has_unwritten_changes = false;
+        self.needs_fsync = true;
         Ok(())
     }
 
     fn sync(&mut self, disk: &dyn Disk) -> io::Result<()> {
-        if self.unsynced {
+        if self.needs_fsync {
             disk.sync_data(&self.file)?;
-            self.unsynced = false;
+            self.needs_fsync = false;
         }
         Ok(())
     }
 
     fn entry(&self, number: i32) -> io::Result<Option<IndexEntry>> {
-        if number >= self.first_unwritten_index {
-            let at = (number - self.first_unwritten_index) as usize * ENTRY;
+        if number >= self.first_unwritten_entry_number {
+            let at = (number - self.first_unwritten_entry_number) as usize * ENTRY;
             return Ok(self
                 .unwritten_entries
                 .get(at..at + ENTRY)
@@ -373,7 +373,7 @@ impl IndexFile {
 
     /// Reads a slot without keeping its page in memory, for files that are no longer written.
     fn peek_slot(&self, slot: u32) -> io::Result<i32> {
-        if let Some(Some(page)) = self.pages.get((slot / SLOTS_PER_PAGE) as usize) {
+        if let Some(Some(page)) = self.hash_slot_pages.get((slot / SLOTS_PER_PAGE) as usize) {
             return Ok(self.valid(
                 i32_at(&page.bytes[..], (slot % SLOTS_PER_PAGE) as usize * 4).unwrap_or(0),
             ));
@@ -403,7 +403,7 @@ impl IndexFile {
             let seconds = i64::from(entry.time_diff_seconds) * 1000;
             let time = self.header.begin_timestamp.saturating_add(seconds);
             let second = time..=time.saturating_add(999);
-            if entry.hash == hash
+            if entry.key_hash == hash
                 && entry.phy_offset >= 0
                 && *second.end() >= begin
                 && *second.start() <= end
@@ -413,10 +413,10 @@ impl IndexFile {
                     out.push(phy_offset);
                 }
             }
-            if entry.previous_index >= number {
+            if entry.previous_entry_in_slot >= number {
                 break;
             }
-            number = self.valid(entry.previous_index);
+            number = self.valid(entry.previous_entry_in_slot);
         }
         Ok(())
     }
@@ -426,7 +426,7 @@ impl IndexFile {
     /// down; then only entries of records below `trusted` are kept.
     fn repair(&mut self, trusted: Option<u64>, disk: &dyn Disk) -> io::Result<()> {
         // Data of the last process may not be on disk yet.
-        self.unsynced = true;
+        self.needs_fsync = true;
         let mut slots = vec![0; self.layout.hash_slots as usize * 4];
         read_full_at(&self.file, &mut slots, HEADER)?;
         let count = self.header.index_count;
@@ -455,7 +455,7 @@ impl IndexFile {
                     break;
                 }
                 (last_phy, seconds) = (entry.phy_offset, entry.time_diff_seconds);
-                let slot = (entry.hash as u32 % self.layout.hash_slots) as usize * 4;
+                let slot = (entry.key_hash as u32 % self.layout.hash_slots) as usize * 4;
                 if slots[slot..slot + 4] == [0; 4] {
                     self.header.hash_slot_count = self.header.hash_slot_count.saturating_add(1);
                 }
@@ -480,24 +480,24 @@ impl IndexFile {
             let seconds = i64::from(seconds) * 1000;
             self.header.end_timestamp = self.header.begin_timestamp.saturating_add(seconds);
         }
-        self.first_unwritten_index = self.header.index_count;
+        self.first_unwritten_entry_number = self.header.index_count;
         write_all_at(disk, &self.file, &slots, HEADER)?;
         write_all_at(disk, &self.file, &self.header.encode(), 0)?;
-        self.unsynced = true;
+        self.needs_fsync = true;
         Ok(())
     }
 }
 
 #[derive(Clone, Copy)]
 pub(crate) struct PendingIndexEntry {
-    pub(crate) hash: i32,
+    pub(crate) key_hash: i32,
     pub(crate) phy_offset: u64,
     pub(crate) store_timestamp: i64,
 }
 
 /// How the last run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LastShutdownKind {
+pub(crate) enum LastShutdownForIndexRecovery {
     Clean,
     /// The process died, but everything it wrote is in the files.
     Killed,
@@ -506,12 +506,12 @@ pub(crate) enum LastShutdownKind {
     PowerLost(u64),
 }
 
-impl LastShutdownKind {
+impl LastShutdownForIndexRecovery {
     fn repair(self) -> Option<Option<u64>> {
         match self {
-            LastShutdownKind::Clean => None,
-            LastShutdownKind::Killed => Some(None),
-            LastShutdownKind::PowerLost(synced) => Some(Some(synced)),
+            LastShutdownForIndexRecovery::Clean => None,
+            LastShutdownForIndexRecovery::Killed => Some(None),
+            LastShutdownForIndexRecovery::PowerLost(synced) => Some(Some(synced)),
         }
     }
 }
@@ -535,7 +535,7 @@ impl IndexFileSet {
     }
 
     /// After the active file was removed, makes the newest of the others active.
-    fn reopen(&mut self, shape: IndexLayout) -> Result<(), StoreError> {
+    fn reopen(&mut self, shape: IndexFileCapacity) -> Result<(), StoreError> {
         if self.active.is_none()
             && let Some(last) = self.sealed.pop()
         {
@@ -552,14 +552,14 @@ impl IndexFileSet {
 /// Builds and queries the index files of a store.
 pub(crate) struct IndexService {
     dir: PathBuf,
-    layout: IndexLayout,
+    layout: IndexFileCapacity,
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
-    pending: Mutex<Vec<PendingIndexEntry>>,
-    pending_len: AtomicUsize,
+    pending_entries: Mutex<Vec<PendingIndexEntry>>,
+    pending_entry_count: AtomicUsize,
     files: Mutex<IndexFileSet>,
-    last_phy_offset: AtomicU64,
-    last_timestamp: AtomicI64,
+    last_indexed_phy_offset: AtomicU64,
+    last_indexed_timestamp: AtomicI64,
 }
 
 impl IndexService {
@@ -569,9 +569,9 @@ impl IndexService {
         max_index: u32,
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
-        stop: LastShutdownKind,
+        stop: LastShutdownForIndexRecovery,
     ) -> Result<Self, StoreError> {
-        let layout = IndexLayout {
+        let layout = IndexFileCapacity {
             hash_slots: slots.max(1),
             max_entries: max_index.max(2),
         };
@@ -616,11 +616,11 @@ impl IndexService {
             layout,
             disk,
             clock,
-            pending: Mutex::new(Vec::new()),
-            pending_len: AtomicUsize::new(0),
+            pending_entries: Mutex::new(Vec::new()),
+            pending_entry_count: AtomicUsize::new(0),
             files: Mutex::new(files),
-            last_phy_offset: AtomicU64::new(u64::MAX),
-            last_timestamp: AtomicI64::new(0),
+            last_indexed_phy_offset: AtomicU64::new(u64::MAX),
+            last_indexed_timestamp: AtomicI64::new(0),
         };
         if let Some(last) = service
             .files
@@ -629,10 +629,10 @@ impl IndexService {
             .find(|f| f.header.index_count > 1)
         {
             service
-                .last_phy_offset
+                .last_indexed_phy_offset
                 .store(last.header.end_phy_offset.max(0) as u64, Ordering::Release);
             service
-                .last_timestamp
+                .last_indexed_timestamp
                 .store(last.header.end_timestamp, Ordering::Release);
         }
         Ok(service)
@@ -640,22 +640,23 @@ impl IndexService {
 
     /// Start of the last record in the index.
     pub(crate) fn last_phy(&self) -> Option<u64> {
-        Some(self.last_phy_offset.load(Ordering::Acquire)).filter(|p| *p != u64::MAX)
+        Some(self.last_indexed_phy_offset.load(Ordering::Acquire)).filter(|p| *p != u64::MAX)
     }
 
     pub(crate) fn last_timestamp(&self) -> i64 {
-        self.last_timestamp.load(Ordering::Acquire)
+        self.last_indexed_timestamp.load(Ordering::Acquire)
     }
 
     pub(crate) fn pending(&self) -> usize {
-        self.pending_len.load(Ordering::Relaxed)
+        self.pending_entry_count.load(Ordering::Relaxed)
     }
 
     /// Queues new entries. Returns how many are waiting now.
     pub(crate) fn submit(&self, batch: impl Iterator<Item = PendingIndexEntry>) -> usize {
-        let mut pending = self.pending.lock();
+        let mut pending = self.pending_entries.lock();
         pending.extend(batch);
-        self.pending_len.store(pending.len(), Ordering::Relaxed);
+        self.pending_entry_count
+            .store(pending.len(), Ordering::Relaxed);
         pending.len()
     }
 
@@ -667,15 +668,15 @@ impl IndexService {
 
     fn catch_up_locked(&self, files: &mut IndexFileSet) -> Result<(), StoreError> {
         loop {
-            let batch = std::mem::take(&mut *self.pending.lock());
+            let batch = std::mem::take(&mut *self.pending_entries.lock());
             if batch.is_empty() {
-                self.pending_len.store(0, Ordering::Relaxed);
+                self.pending_entry_count.store(0, Ordering::Relaxed);
                 return Ok(());
             }
             for (i, request) in batch.iter().enumerate() {
                 if let Err(e) = self.put(files, request) {
                     // Keep the remaining entries, in order, for the next attempt.
-                    let mut pending = self.pending.lock();
+                    let mut pending = self.pending_entries.lock();
                     let newer = std::mem::take(&mut *pending);
                     pending.extend_from_slice(&batch[i..]);
                     pending.extend(newer);
@@ -691,7 +692,7 @@ impl IndexService {
                 .map_err(|e| StoreError::io("write", &full.path, e))?;
             full.sync(&*self.disk)
                 .map_err(|e| StoreError::sync(&full.path, e))?;
-            full.pages = Vec::new();
+            full.hash_slot_pages = Vec::new();
             full.unwritten_entries = Vec::new();
             files.sealed.extend(files.active.take().map(Arc::new));
         }
@@ -704,15 +705,15 @@ impl IndexService {
         };
         active
             .put(
-                request.hash,
+                request.key_hash,
                 request.phy_offset as i64,
                 request.store_timestamp,
                 &*self.disk,
             )
             .map_err(|e| StoreError::io("write", &active.path, e))?;
-        self.last_phy_offset
+        self.last_indexed_phy_offset
             .store(request.phy_offset, Ordering::Release);
-        self.last_timestamp
+        self.last_indexed_timestamp
             .store(request.store_timestamp, Ordering::Release);
         Ok(())
     }
@@ -749,10 +750,10 @@ impl IndexService {
     pub(crate) fn sync(&self) -> Result<(), StoreError> {
         let file = {
             let mut files = self.files.lock();
-            let Some(active) = files.active.as_mut().filter(|f| f.unsynced) else {
+            let Some(active) = files.active.as_mut().filter(|f| f.needs_fsync) else {
                 return Ok(());
             };
-            active.unsynced = false;
+            active.needs_fsync = false;
             active
                 .file
                 .try_clone()
@@ -807,7 +808,9 @@ impl IndexService {
     /// Removes entries from `position` on, because other records will be written there.
     pub(crate) fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
         let mut files = self.files.lock();
-        self.pending.lock().retain(|r| r.phy_offset < position);
+        self.pending_entries
+            .lock()
+            .retain(|r| r.phy_offset < position);
         let begins_beyond = |f: &mut IndexFile| {
             f.header.index_count <= 1 || f.header.begin_phy_offset >= position as i64
         };
@@ -819,16 +822,16 @@ impl IndexService {
             && last.header.end_phy_offset >= position as i64
         {
             let io = |e| StoreError::io("cut", &self.dir, e);
-            last.changed = true;
+            last.has_unwritten_changes = true;
             last.write(&*self.disk).map_err(io)?;
-            last.pages = Vec::new();
+            last.hash_slot_pages = Vec::new();
             last.repair(Some(position), &*self.disk).map_err(io)?;
         }
         let last = files
             .active
             .as_ref()
             .map_or(u64::MAX, |f| f.header.end_phy_offset as u64);
-        self.last_phy_offset.store(last, Ordering::Release);
+        self.last_indexed_phy_offset.store(last, Ordering::Release);
         Ok(())
     }
 
@@ -880,7 +883,7 @@ impl IndexService {
     /// `expected` names.
     pub(crate) fn clear(&self, expected: &[u64]) -> Result<(), StoreError> {
         let mut files = self.files.lock();
-        self.pending.lock().clear();
+        self.pending_entries.lock().clear();
         let IndexFileSet { sealed, active } = std::mem::take(&mut *files);
         let held = sealed
             .iter()
@@ -895,7 +898,8 @@ impl IndexService {
                 _ => {}
             }
         }
-        self.last_phy_offset.store(u64::MAX, Ordering::Release);
+        self.last_indexed_phy_offset
+            .store(u64::MAX, Ordering::Release);
         Ok(())
     }
 
@@ -922,7 +926,7 @@ mod tests {
     use crate::commit_log::record::{index_hash, java_hash};
     use crate::fs::disk::RealDisk;
 
-    fn open(dir: &Path, stop: LastShutdownKind) -> IndexService {
+    fn open(dir: &Path, stop: LastShutdownForIndexRecovery) -> IndexService {
         IndexService::open(
             dir.to_owned(),
             10,
@@ -938,7 +942,7 @@ mod tests {
         let hash = index_hash(java_hash(0, "t#"), key);
         index.submit(
             [PendingIndexEntry {
-                hash,
+                key_hash: hash,
                 phy_offset,
                 store_timestamp,
             }]
@@ -961,7 +965,7 @@ mod tests {
     #[test]
     fn keys_are_found_at_once_across_files_and_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let index = open(dir.path(), LastShutdownKind::Clean);
+        let index = open(dir.path(), LastShutdownForIndexRecovery::Clean);
         for i in 0..120u64 {
             put(&index, &format!("k{}", i % 60), i * 100, 1_000 * i as i64);
         }
@@ -979,7 +983,7 @@ mod tests {
         index.write().unwrap();
         assert_eq!(
             find(
-                &open(dir.path(), LastShutdownKind::Clean),
+                &open(dir.path(), LastShutdownForIndexRecovery::Clean),
                 "k59",
                 0,
                 i64::MAX
@@ -993,7 +997,7 @@ mod tests {
     #[test]
     fn slots_beyond_the_header_s_count_are_put_right() {
         let dir = tempfile::tempdir().unwrap();
-        let index = open(dir.path(), LastShutdownKind::Clean);
+        let index = open(dir.path(), LastShutdownForIndexRecovery::Clean);
         for i in 0..20u64 {
             put(&index, &format!("k{i}"), i, 0);
         }
@@ -1012,7 +1016,7 @@ mod tests {
         )
         .unwrap();
         drop(files);
-        let index = open(dir.path(), LastShutdownKind::Killed);
+        let index = open(dir.path(), LastShutdownForIndexRecovery::Killed);
         for i in 0..20u64 {
             assert_eq!(find(&index, &format!("k{i}"), 0, i64::MAX), [i]);
         }

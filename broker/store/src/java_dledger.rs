@@ -68,9 +68,9 @@ fn member_dir(root: &Path, member: &str) -> PathBuf {
 pub struct JavaDLedgerStore {
     paths: JavaDLedgerPaths,
     /// The files of the log, with the position of their first byte.
-    files: Vec<(u64, PathBuf)>,
+    log_files_with_start_offset: Vec<(u64, PathBuf)>,
     file_size: u64,
-    last: Option<RaftFrameHeader>,
+    last_entry_header: Option<RaftFrameHeader>,
     _lock: StoreDirLock,
 }
 
@@ -97,13 +97,16 @@ impl JavaDLedgerStore {
         };
         let mut store = Self {
             paths,
-            files,
+            log_files_with_start_offset: files,
             file_size,
-            last: None,
+            last_entry_header: None,
             _lock,
         };
-        let mut first = store.files.len().saturating_sub(RECOVERED_FILES);
-        while first > 0 && !begins_java_entry(&store.files[first].1)? {
+        let mut first = store
+            .log_files_with_start_offset
+            .len()
+            .saturating_sub(RECOVERED_FILES);
+        while first > 0 && !begins_java_entry(&store.log_files_with_start_offset[first].1)? {
             first -= 1;
         }
         let (mut before_last, mut last, mut is_torn) = (None, None, false);
@@ -113,7 +116,7 @@ impl JavaDLedgerStore {
             is_torn = record::StoredRecord::parse(body, false).is_some_and(|r| r.ends_with_zero());
             Ok(())
         })?;
-        store.last = if is_torn { before_last } else { last };
+        store.last_entry_header = if is_torn { before_last } else { last };
         Ok(store)
     }
 
@@ -121,7 +124,7 @@ impl JavaDLedgerStore {
     /// majority of the group, the member with the highest (term, index) has every acknowledged
     /// message.
     pub fn last_entry(&self) -> RaftEntryId {
-        self.last
+        self.last_entry_header
             .map_or_else(RaftEntryId::default, |last| RaftEntryId {
                 index: last.index,
                 term: last.term,
@@ -152,11 +155,14 @@ impl JavaDLedgerStore {
     }
 
     fn start(&self) -> u64 {
-        self.files.first().map_or(0, |(base, _)| *base)
+        self.log_files_with_start_offset
+            .first()
+            .map_or(0, |(base, _)| *base)
     }
 
     fn end(&self) -> u64 {
-        self.last.map_or(self.start(), |last| last.end())
+        self.last_entry_header
+            .map_or(self.start(), |last| last.end())
     }
 
     /// Whether the log is known to have been longer. An entry that was being written when the
@@ -178,7 +184,11 @@ impl JavaDLedgerStore {
         if committed.is_some_and(|committed| committed >= self.last_entry().index) {
             return Ok(true);
         }
-        for (_, path) in self.files.iter().filter(|(base, _)| *base > self.end()) {
+        for (_, path) in self
+            .log_files_with_start_offset
+            .iter()
+            .filter(|(base, _)| *base > self.end())
+        {
             if begins_java_entry(path)? {
                 return Ok(true);
             }
@@ -195,7 +205,7 @@ impl JavaDLedgerStore {
     ) -> Result<(), StoreError> {
         let mut last = None::<RaftFrameHeader>;
         let mut body = Vec::new();
-        for (base, path) in &self.files[first..] {
+        for (base, path) in &self.log_files_with_start_offset[first..] {
             let failed = |e| StoreError::io("read", path, e);
             let mut file = BufReader::with_capacity(LOG_BUFFER, File::open(path).map_err(failed)?);
             let (mut position, end) = (*base, base + self.file_size);
@@ -219,7 +229,7 @@ impl JavaDLedgerStore {
     /// the same condition.
     fn follows(&self, last: &RaftFrameHeader, next: &RaftFrameHeader) -> bool {
         let rest = self.file_size - last.end() % self.file_size;
-        let fits = u64::from(next.len) + END_FILE_MIN_BLANK <= rest;
+        let fits = u64::from(next.frame_len) + END_FILE_MIN_BLANK <= rest;
         next.phy_offset == last.end() + if fits { 0 } else { rest }
             && next.index == last.index + 1
             && next.term >= last.term
@@ -239,17 +249,17 @@ impl JavaDLedgerStore {
         disk: &dyn Disk,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(), StoreError> {
-        if self.last.is_none() {
+        if self.last_entry_header.is_none() {
             return Err(StoreError::Invalid(
                 "the log has no entries, so there is nothing to convert".to_owned(),
             ));
         }
         let _lock = self.prepare_target(to)?;
         let (needed, usage) = (self.end() - self.start(), disk.usage(to));
-        if usage.total > 0 && usage.free < needed {
+        if usage.total_bytes > 0 && usage.free_bytes < needed {
             return Err(StoreError::Invalid(format!(
                 "the log has {needed} bytes, but only {} are free in {}: convert it to another disk",
-                usage.free,
+                usage.free_bytes,
                 to.display()
             )));
         }
@@ -331,8 +341,8 @@ impl JavaDLedgerStore {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(), StoreError> {
         let total = self.end() - self.start();
-        let mut sources = self.files.iter();
-        let mut output = None::<FileCopyWriter<'_>>;
+        let mut sources = self.log_files_with_start_offset.iter();
+        let mut output = None::<MetadataPreservingFileWriter<'_>>;
         let mut end = self.start();
         self.read_entries(0, |frame, body| {
             if frame.phy_offset >= self.end() {
@@ -355,7 +365,7 @@ impl JavaDLedgerStore {
                 let path = dir.join(file_name(frame.phy_offset));
                 let source = sources.next().map(|(_, source)| source);
                 output = source
-                    .map(|source| FileCopyWriter::create(source, path, disk))
+                    .map(|source| MetadataPreservingFileWriter::create(source, path, disk))
                     .transpose()?;
             }
             end = frame.end();
@@ -369,7 +379,7 @@ impl JavaDLedgerStore {
                 "the log is damaged at position {end}: convert another member"
             )));
         }
-        output.map_or(Ok(()), FileCopyWriter::finish)?;
+        output.map_or(Ok(()), MetadataPreservingFileWriter::finish)?;
         progress(total, total);
         create_synced(dir, RESTORED)
     }
@@ -390,7 +400,7 @@ fn read_entry(
         return Ok(None);
     };
     body.clear();
-    let body_len = u64::from(frame.len) - FRAME_HEADER as u64;
+    let body_len = u64::from(frame.frame_len) - FRAME_HEADER as u64;
     file.take(body_len).read_to_end(body)?;
     // The library's own fields for checksums are always 0.
     let is_whole =
@@ -407,7 +417,7 @@ fn parse_header(bytes: &[u8], position: u64) -> Option<RaftFrameHeader> {
     let long = |at| u64::try_from(i64_at(bytes, at)?).ok();
     let int = |at| u32::try_from(i32_at(bytes, at)?).ok();
     let frame = RaftFrameHeader {
-        len: int(4)?,
+        frame_len: int(4)?,
         index: long(8)? + 1,
         term: long(16)? + 1,
         phy_offset: long(24)?,
@@ -416,22 +426,22 @@ fn parse_header(bytes: &[u8], position: u64) -> Option<RaftFrameHeader> {
     };
     let is_valid = i32_at(bytes, 0)? == JAVA_ENTRY_MAGIC
         && frame.phy_offset == position
-        && frame.len == int(44)? + FRAME_HEADER as u32;
+        && frame.frame_len == int(44)? + FRAME_HEADER as u32;
     is_valid.then_some(frame)
 }
 
 /// A new file that gets length, permissions and time of another one. Retention goes by that time.
-struct FileCopyWriter<'a> {
+struct MetadataPreservingFileWriter<'a> {
     file: File,
     path: PathBuf,
-    original: fs::Metadata,
+    source_metadata: fs::Metadata,
     disk: &'a dyn Disk,
     buffer: Vec<u8>,
     /// Where the buffer begins in the file.
     written_bytes: u64,
 }
 
-impl<'a> FileCopyWriter<'a> {
+impl<'a> MetadataPreservingFileWriter<'a> {
     fn create(original: &Path, path: PathBuf, disk: &'a dyn Disk) -> Result<Self, StoreError> {
         let original = metadata(original)?;
         let file = File::create_new(&path)
@@ -444,7 +454,7 @@ impl<'a> FileCopyWriter<'a> {
         Ok(Self {
             file,
             path,
-            original,
+            source_metadata: original,
             disk,
             buffer: Vec::new(),
             written_bytes: 0,
@@ -470,7 +480,7 @@ impl<'a> FileCopyWriter<'a> {
 
     fn finish(mut self) -> Result<(), StoreError> {
         self.skip(0)?;
-        self.original
+        self.source_metadata
             .modified()
             .and_then(|time| self.file.set_modified(time))
             .and_then(|()| self.disk.sync_data(&self.file))
@@ -511,9 +521,9 @@ fn copy_file(from: &Path, to: PathBuf, disk: &dyn Disk) -> Result<(), StoreError
     static ZEROS: [u8; COPY_BUFFER] = [0; COPY_BUFFER];
     let failed = |e| StoreError::io("read", from, e);
     let source = File::open(from).map_err(failed)?;
-    let mut copy = FileCopyWriter::create(from, to, disk)?;
+    let mut copy = MetadataPreservingFileWriter::create(from, to, disk)?;
     let mut part = vec![0; COPY_BUFFER];
-    let offsets = (0..copy.original.len()).step_by(COPY_BUFFER);
+    let offsets = (0..copy.source_metadata.len()).step_by(COPY_BUFFER);
     for at in offsets.take_while(|at| has_data_from(&source, *at)) {
         let len = read_full_at(&source, &mut part, at).map_err(failed)?;
         if part[..len] == ZEROS[..len] {

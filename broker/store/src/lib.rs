@@ -54,7 +54,7 @@ pub use clock::{Clock, SystemClock};
 pub use commit_log::frame::{FRAME_HEADER, RaftEntryId, RaftFrameAppendHook, RaftFrameHeader};
 pub use commit_log::lmq::{LIGHT_QUEUE_PREFIX, STATE_TOPIC, is_light_queue, light_queues};
 pub use config::{FlushDiskType, RaftLogConfig, StoreConfig};
-pub use consume_queue::light::LightQueueInfo;
+pub use consume_queue::light::LightQueueOffsetSummary;
 pub use consume_queue::{ConsumeQueue, ConsumeQueueLoadListener};
 pub use error::{NotWritableReason, PutError, ReadError, StoreError, error_chain};
 pub use fs::disk::{Disk, DiskUsage, RealDisk};
@@ -64,27 +64,29 @@ pub use fs::slot_file::{DoubleBufferedFile, replace_file, sync_parent_dir};
 pub use java_dledger::{JavaDLedgerPaths, JavaDLedgerStore};
 pub use light_queue_map::LightQueueMap;
 pub use log_files::{
-    CopyableCommitLogRange, RESTORED, ReadOnlyCommitLog, init_dledger_group, normalize_dledger_log,
+    DurableCommitLogRange, RESTORED, ReadOnlyCommitLog, init_dledger_group, normalize_dledger_log,
     truncate_log,
 };
 pub use put::{
-    AppendResult, AppendedRecord, DiskReservePriority, DispatchedMessage, PutMessage, TagsCode,
+    AppendPriorityOnFullDisk, AppendResult, AppendedRecord, DispatchedMessage, PutMessage, TagsCode,
 };
 pub use recovery::checkpoint::{boot_id, is_same_boot};
-pub use store::background::StoreBackgroundStep;
-pub use store::compaction::{CompactionScan, NewestRecordOfKey};
+pub use store::background::StoreBackgroundTaskKind;
+pub use store::compaction::{CompactionKeyNewestRecord, TopicCompactionScan};
 pub use store::get::{
     GetMessageRequest, GetMessageResult, GetMessageStatus, MessageFilter, NonBlockingGetOutcome,
     PropertyFilter,
 };
 pub use store::light_queues::PendingLightQueueRemoval;
 pub use store::{
-    BoundaryType, CommitLogDeletionPredicate, CommitLogWatermarks, ConfirmOffsetMode, LastShutdown,
-    MessageArrivalListener, MessageStore, QueryMessageResult, StoreStats, WatermarkListener,
+    BoundaryType, CommitLogDeletionPredicate, CommitLogWatermarks, ConfirmOffsetAdvanceMode,
+    LastShutdown, MessageArrivalListener, MessageStore, QueryMessageResult, StoreStats,
+    WatermarkListener,
 };
-pub use sync::waiters::WatermarkWaiters;
+pub use sync::waiters::CommitLogOffsetWaiters;
 pub use timer::{
-    ApacheTimerWheelFiles, ClockRollbacks, TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES,
-    TIMER_ROLLED_FROM, TIMER_TOPIC, TimerCheckpoint, TimerHandOver, TimerIndex, TimerIndexEntry,
-    TimerProgress, TimerProgressFiles, TimerRecordKind, synced_timer_progress, timer_dir,
+    ApacheTimerWheelFiles, TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM,
+    TIMER_TOPIC, TimerCheckpoint, TimerClockRollbackHistory, TimerDeliveryProgress, TimerHandOver,
+    TimerIndex, TimerIndexEntry, TimerProgressFiles, TimerRecordKind, synced_timer_progress,
+    timer_dir,
 };

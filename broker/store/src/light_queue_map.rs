@@ -19,7 +19,7 @@ const LENGTH_BITS: u32 = 16;
 /// than 64 KiB, and not empty.
 #[derive(Debug, Default)]
 pub struct LightQueueMap<V> {
-    parents: BTreeMap<Box<str>, LightQueuesOfParentTopic<V>>,
+    queues_by_parent_topic: BTreeMap<Box<str>, LightQueuesOfParentTopic<V>>,
 }
 
 #[derive(Debug, Default)]
@@ -28,23 +28,23 @@ struct LightQueuesOfParentTopic<V> {
     free_slots: Vec<u32>,
     /// All names, one after the other.
     name_arena: String,
-    garbage_bytes: usize,
+    unused_arena_bytes: usize,
     /// Slot and hash. With the hash, the table grows without reading the names.
-    index: HashTable<(u32, u32)>,
+    slot_by_name_hash: HashTable<(u32, u32)>,
     hasher: foldhash::fast::RandomState,
 }
 
 #[derive(Debug, Default)]
 struct LightQueueMapEntry<V> {
     /// Start and length in [`LightQueuesOfParentTopic::name_arena`]; 0 in a free slot.
-    name_span: u64,
+    packed_name_start_and_len: u64,
     value: V,
 }
 
 impl<V> LightQueueMapEntry<V> {
     fn name<'a>(&self, names: &'a str) -> &'a str {
-        let start = (self.name_span >> LENGTH_BITS) as usize;
-        &names[start..start + usize::from(self.name_span as u16)]
+        let start = (self.packed_name_start_and_len >> LENGTH_BITS) as usize;
+        &names[start..start + usize::from(self.packed_name_start_and_len as u16)]
     }
 }
 
@@ -68,7 +68,7 @@ impl<V: Default> LightQueuesOfParentTopic<V> {
         let is_it = |&(slot, known): &(u32, u32)| {
             known == hash && self.slots[slot as usize].name(&self.name_arena) == name
         };
-        Some(self.index.find(widen(hash), is_it)?.0 as usize)
+        Some(self.slot_by_name_hash.find(widen(hash), is_it)?.0 as usize)
     }
 
     fn get_or_default(&mut self, name: &str) -> &mut V {
@@ -78,8 +78,9 @@ impl<V: Default> LightQueuesOfParentTopic<V> {
                 self.slots.push(LightQueueMapEntry::default());
                 (self.slots.len() - 1) as u32
             });
-            self.slots[slot as usize].name_span = push_name(&mut self.name_arena, name);
-            self.index
+            self.slots[slot as usize].packed_name_start_and_len =
+                push_name(&mut self.name_arena, name);
+            self.slot_by_name_hash
                 .insert_unique(widen(hash), (slot, hash), |(_, hash)| widen(*hash));
             slot as usize
         });
@@ -90,16 +91,23 @@ impl<V: Default> LightQueuesOfParentTopic<V> {
         let hash = self.hash(name);
         let slot = self.find(name, hash)?;
         let is_it = |entry: &(u32, u32)| entry.0 as usize == slot;
-        self.index.find_entry(widen(hash), is_it).ok()?.remove();
+        self.slot_by_name_hash
+            .find_entry(widen(hash), is_it)
+            .ok()?
+            .remove();
         self.free_slots.push(slot as u32);
         let removed = std::mem::take(&mut self.slots[slot]);
-        self.garbage_bytes += name.len();
-        if self.garbage_bytes > MIN_GARBAGE_BYTES.max(self.name_arena.len() / 2) {
-            let mut names = String::with_capacity(self.name_arena.len() - self.garbage_bytes);
-            for slot in self.slots.iter_mut().filter(|slot| slot.name_span != 0) {
-                slot.name_span = push_name(&mut names, slot.name(&self.name_arena));
+        self.unused_arena_bytes += name.len();
+        if self.unused_arena_bytes > MIN_GARBAGE_BYTES.max(self.name_arena.len() / 2) {
+            let mut names = String::with_capacity(self.name_arena.len() - self.unused_arena_bytes);
+            for slot in self
+                .slots
+                .iter_mut()
+                .filter(|slot| slot.packed_name_start_and_len != 0)
+            {
+                slot.packed_name_start_and_len = push_name(&mut names, slot.name(&self.name_arena));
             }
-            (self.name_arena, self.garbage_bytes) = (names, 0);
+            (self.name_arena, self.unused_arena_bytes) = (names, 0);
         }
         Some(removed.value)
     }
@@ -113,25 +121,28 @@ pub(crate) fn split(queue: &str) -> (&str, &str) {
 impl<V: Default> LightQueueMap<V> {
     /// Number of entries.
     pub fn len(&self) -> usize {
-        self.parents.values().map(|table| table.index.len()).sum()
+        self.queues_by_parent_topic
+            .values()
+            .map(|table| table.slot_by_name_hash.len())
+            .sum()
     }
 
     /// Whether there is no entry.
     pub fn is_empty(&self) -> bool {
-        self.parents.is_empty()
+        self.queues_by_parent_topic.is_empty()
     }
 
     /// The value of a queue.
     pub fn get(&self, queue: &str) -> Option<&V> {
         let (parent, name) = split(queue);
-        let table = self.parents.get(parent)?;
+        let table = self.queues_by_parent_topic.get(parent)?;
         Some(&table.slots[table.find(name, table.hash(name))?].value)
     }
 
     /// The same, to change it.
     pub fn get_mut(&mut self, queue: &str) -> Option<&mut V> {
         let (parent, name) = split(queue);
-        let table = self.parents.get_mut(parent)?;
+        let table = self.queues_by_parent_topic.get_mut(parent)?;
         let slot = table.find(name, table.hash(name))?;
         Some(&mut table.slots[slot].value)
     }
@@ -139,11 +150,11 @@ impl<V: Default> LightQueueMap<V> {
     /// The value of a queue, which is added if it is missing.
     pub fn get_or_default(&mut self, queue: &str) -> &mut V {
         let (parent, name) = split(queue);
-        if !self.parents.contains_key(parent) {
-            self.parents
+        if !self.queues_by_parent_topic.contains_key(parent) {
+            self.queues_by_parent_topic
                 .insert(parent.into(), LightQueuesOfParentTopic::default());
         }
-        match self.parents.get_mut(parent) {
+        match self.queues_by_parent_topic.get_mut(parent) {
             Some(table) => table.get_or_default(name),
             None => unreachable!("the parent has just been added"),
         }
@@ -152,10 +163,10 @@ impl<V: Default> LightQueueMap<V> {
     /// Removes a queue and returns its value.
     pub fn remove(&mut self, queue: &str) -> Option<V> {
         let (parent, name) = split(queue);
-        let table = self.parents.get_mut(parent)?;
+        let table = self.queues_by_parent_topic.get_mut(parent)?;
         let removed = table.remove(name);
-        if table.index.is_empty() {
-            self.parents.remove(parent);
+        if table.slot_by_name_hash.is_empty() {
+            self.queues_by_parent_topic.remove(parent);
         }
         removed
     }
@@ -163,12 +174,13 @@ impl<V: Default> LightQueueMap<V> {
     /// Removes the light queue with this name, or all lite queues of the topic with this name.
     /// Returns whether there was one.
     pub fn remove_topic(&mut self, topic: &str) -> bool {
-        !topic.is_empty() && (self.parents.remove(topic).is_some() || self.remove(topic).is_some())
+        !topic.is_empty()
+            && (self.queues_by_parent_topic.remove(topic).is_some() || self.remove(topic).is_some())
     }
 
     /// The parents that have entries, sorted.
     pub fn parents(&self) -> impl Iterator<Item = &str> {
-        self.parents.keys().map(|parent| &**parent)
+        self.queues_by_parent_topic.keys().map(|parent| &**parent)
     }
 
     /// Calls `visit` with full name and value of at most `limit` queues of a parent. Begin with the
@@ -181,7 +193,7 @@ impl<V: Default> LightQueueMap<V> {
         limit: usize,
         mut visit: impl FnMut(&str, &V),
     ) -> Option<usize> {
-        let table = self.parents.get(parent)?;
+        let table = self.queues_by_parent_topic.get(parent)?;
         let end = table.slots.len().min(cursor.saturating_add(limit));
         let mut queue = match parent {
             "" => String::new(),
@@ -189,7 +201,7 @@ impl<V: Default> LightQueueMap<V> {
         };
         let prefix = queue.len();
         for slot in table.slots.get(cursor..end)? {
-            if slot.name_span != 0 {
+            if slot.packed_name_start_and_len != 0 {
                 queue.truncate(prefix);
                 queue.push_str(slot.name(&table.name_arena));
                 visit(&queue, &slot.value);
@@ -225,7 +237,10 @@ mod tests {
                 assert_eq!(map.remove(&name), model.remove(&name));
             }
         }
-        let bytes = map.parents.values().map(|table| table.name_arena.len());
+        let bytes = map
+            .queues_by_parent_topic
+            .values()
+            .map(|table| table.name_arena.len());
         assert!(bytes.max() < Some(2 * MIN_GARBAGE_BYTES));
         assert!(map.remove_topic("a") && !map.remove_topic("a") && !map.remove_topic(""));
         model.retain(|name, _| !name.starts_with("%LMQ%$a$"));

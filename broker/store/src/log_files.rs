@@ -20,8 +20,8 @@ use crate::commit_log::record::STORE_TIMESTAMP_HEAD;
 use crate::commit_log::segment::{CommitLogSegments, common_size, file_name, numbered_files};
 use crate::error::StoreError;
 use crate::fs::disk::{RealDisk, read_full_at, write_all_at};
-use crate::recovery::checkpoint::{RecoveryOffsets, RecoveryOffsetsReadResult};
-use crate::recovery::flush_mark::SavedFlushState;
+use crate::recovery::checkpoint::{CrashRecoveryCheckpoint, CrashRecoveryCheckpointReadResult};
+use crate::recovery::flush_mark::SavedCommitLogFlushState;
 
 const READ_ATTEMPTS: usize = 20;
 const READ_RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -44,7 +44,7 @@ pub struct ReadOnlyCommitLog {
 
 /// The part of a log that can be copied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CopyableCommitLogRange {
+pub struct DurableCommitLogRange {
     /// Size of each file, or 0 if there is none yet.
     pub segment_size: u64,
     /// From the first file on, without gaps, up to the position that is synced to disk and, in a
@@ -114,7 +114,7 @@ impl ReadOnlyCommitLog {
     /// # Errors
     ///
     /// If the files of the log cannot be listed or read.
-    pub fn extent(&self) -> Result<CopyableCommitLogRange, StoreError> {
+    pub fn extent(&self) -> Result<DurableCommitLogRange, StoreError> {
         let mut files = Vec::new();
         for base in numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))? {
             let path = self.dir.join(file_name(base));
@@ -126,7 +126,7 @@ impl ReadOnlyCommitLog {
             }
         }
         let Some(segment_size) = common_size(&files) else {
-            return Ok(CopyableCommitLogRange::default());
+            return Ok(DurableCommitLogRange::default());
         };
         let bases: Vec<u64> = files
             .iter()
@@ -134,13 +134,13 @@ impl ReadOnlyCommitLog {
             .filter(|base| base % segment_size == 0)
             .collect();
         let Some(&last) = bases.last() else {
-            return Ok(CopyableCommitLogRange::default());
+            return Ok(DurableCommitLogRange::default());
         };
         let follow = |pair: &&[u64]| pair[0] + segment_size == pair[1];
         let run = bases.windows(2).rev().take_while(follow).last();
         let start = run.map_or(last, |pair| pair[0]);
         let synced = self.synced()?.clamp(start, last + segment_size);
-        Ok(CopyableCommitLogRange {
+        Ok(DurableCommitLogRange {
             segment_size,
             range: start..synced,
         })
@@ -150,21 +150,23 @@ impl ReadOnlyCommitLog {
     fn synced(&self) -> Result<u64, StoreError> {
         // A broker may be writing these files. Wait until they belong together.
         for _ in 0..READ_ATTEMPTS {
-            let noted = SavedFlushState::read(&self.root)?.map(|noted| noted.flushed_offset);
-            match RecoveryOffsets::read(&self.root)? {
-                RecoveryOffsetsReadResult::Valid(own) => {
-                    let synced = noted.unwrap_or(own.dispatch_synced);
+            let noted =
+                SavedCommitLogFlushState::read(&self.root)?.map(|noted| noted.flushed_offset);
+            match CrashRecoveryCheckpoint::read(&self.root)? {
+                CrashRecoveryCheckpointReadResult::Valid(own) => {
+                    let synced = noted.unwrap_or(own.dispatch_synced_phy_offset);
                     return Ok(if self.is_dledger {
-                        synced.min(own.dispatched)
+                        synced.min(own.dispatched_phy_offset)
                     } else {
                         synced
                     });
                 }
-                RecoveryOffsetsReadResult::Nothing if noted.is_some() => {
+                CrashRecoveryCheckpointReadResult::Nothing if noted.is_some() => {
                     let synced = noted.unwrap_or(0);
                     return Ok(if self.is_dledger { 0 } else { synced });
                 }
-                RecoveryOffsetsReadResult::Nothing | RecoveryOffsetsReadResult::Outdated => {
+                CrashRecoveryCheckpointReadResult::Nothing
+                | CrashRecoveryCheckpointReadResult::Outdated => {
                     runtime::thread::sleep(READ_RETRY_DELAY);
                 }
             }
@@ -417,7 +419,7 @@ mod tests {
                 index,
                 term,
                 phy_offset: log.len() as u64,
-                len: (FRAME_HEADER + len) as u32,
+                frame_len: (FRAME_HEADER + len) as u32,
                 kind,
                 crc: crc32fast::hash(&body),
             };

@@ -19,7 +19,7 @@ pub enum TagsCode {
 
 /// How much of the *reserve* an append may use: the disk space above `diskSpaceWarningLevelRatio`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DiskReservePriority {
+pub enum AppendPriorityOnFullDisk {
     /// None of it: new messages.
     Producer,
     /// Half of it: what follows from accepted messages, such as retries, dead letters, commits and
@@ -107,5 +107,5 @@ pub struct DispatchedMessage {
     /// False for half messages and rollbacks of transactions. They are in the log but in no queue,
     /// and listeners do not get them. The same for the removal of a light queue.
     pub(crate) in_consume_queue: bool,
-    pub(crate) key_hashes: SmallVec<[i32; 2]>,
+    pub(crate) index_key_hashes: SmallVec<[i32; 2]>,
 }

@@ -18,19 +18,19 @@ mod start;
 use std::ops::Range;
 use std::sync::Arc;
 
-use self::start::{QueueRecoveryStartPoint, StoreRecoveryInputs};
+use self::start::{ConsumeQueueRecoveryStartPoint, StoreRecoveryInputs};
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, frame_at};
 use crate::commit_log::record::StoredRecord;
 use crate::commit_log::scan::{is_valid_scan_start, scan};
 use crate::commit_log::segment::CommitLogSegments;
 use crate::commit_log::{frame, lmq, record};
 use crate::config::StoreConfig;
-use crate::consume_queue::queue_table::ExpectedQueueOffsetRanges;
+use crate::consume_queue::queue_table::CheckpointedQueueOffsetRanges;
 use crate::consume_queue::{ConsumeQueueStore, CqUnit, queue_table};
 use crate::error::StoreError;
 use crate::index::{IndexService, PendingIndexEntry};
 use crate::put::DispatchedMessage;
-use crate::recovery::checkpoint::{RecoveryOffsets, StoreCheckpoint, is_same_boot};
+use crate::recovery::checkpoint::{CrashRecoveryCheckpoint, StoreCheckpoint, is_same_boot};
 
 /// Most units and index entries that are kept in memory during a long rebuild before they are
 /// written.
@@ -46,15 +46,15 @@ pub(crate) struct StoreRecoveryResult {
     /// Raft log, where only entries that are known to be committed count.
     pub(crate) confirm_offset: u64,
     /// Start of the last record below `end_phy_offset`, if the scan found one.
-    pub(crate) last_record_offset: Option<u64>,
+    pub(crate) last_record_phy_offset: Option<u64>,
     pub(crate) last_store_timestamp: Option<i64>,
-    pub(crate) record_count: u64,
+    pub(crate) scanned_record_count: u64,
     /// Queues and index are on disk below this position.
-    pub(crate) synced_dispatch_offset: u64,
-    /// See [`RecoveryOffsets::queue_table_end`].
-    pub(crate) queue_table_end: u64,
+    pub(crate) dispatch_synced_phy_offset: u64,
+    /// See [`CrashRecoveryCheckpoint::queue_manifest_end_phy_offset`].
+    pub(crate) queue_manifest_end_phy_offset: u64,
     /// Our own offsets were valid, and nothing below them was lost.
-    pub(crate) recovery_offsets_valid: bool,
+    pub(crate) was_recovery_checkpoint_valid: bool,
     /// Queues were missing and were rebuilt. What was known about them is no longer valid.
     pub(crate) queues_rebuilt: bool,
 }
@@ -67,7 +67,7 @@ fn known_min_end(
     log: &CommitLogSegments,
     config: &StoreConfig,
     checkpoint: &StoreCheckpoint,
-    own: Option<&RecoveryOffsets>,
+    own: Option<&CrashRecoveryCheckpoint>,
     (clean, flushed): (bool, u64),
 ) -> Result<u64, StoreError> {
     let mut last_file = 0;
@@ -78,10 +78,11 @@ fn known_min_end(
         }
     }
     Ok(if clean {
-        own.map_or(0, |own| own.dispatched).max(last_file)
+        own.map_or(0, |own| own.dispatched_phy_offset)
+            .max(last_file)
     } else {
-        let unflushed = config.max_unflushed_bytes + config.tail_ring_bytes as u64;
-        own.map_or(0, |own| own.dispatch_synced)
+        let unflushed = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
+        own.map_or(0, |own| own.dispatch_synced_phy_offset)
             .max(flushed)
             .max(start_by_time(log, checkpoint)?)
             .max(last_file.saturating_sub(unflushed))
@@ -139,7 +140,7 @@ pub(crate) fn arrival(
         store_timestamp: record.store_timestamp,
         in_consume_queue: record::enters_queue(record.sys_flag),
         queue,
-        key_hashes,
+        index_key_hashes: key_hashes,
     }))
 }
 
@@ -151,12 +152,12 @@ pub(crate) fn light_arrivals(
 ) -> Vec<DispatchedMessage> {
     lmq::lmq_offsets(record)
         .into_iter()
-        .filter(|(name, _)| queues.light.owns(name))
+        .filter(|(name, _)| queues.light_queue_index.owns(name))
         .map(|(name, queue_offset)| DispatchedMessage {
-            queue: queues.light.get(&name),
+            queue: queues.light_queue_index.get(&name),
             queue_offset,
             in_consume_queue: queue_offset != lmq::REMOVED,
-            key_hashes: smallvec::SmallVec::new(),
+            index_key_hashes: smallvec::SmallVec::new(),
             ..own.clone()
         })
         .collect()
@@ -203,17 +204,20 @@ fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Resul
 }
 
 /// Whether our own offsets are valid. The last record that they name must exist completely.
-fn offsets_are_valid(log: &CommitLogSegments, own: &RecoveryOffsets) -> Result<bool, StoreError> {
-    if own.dispatched < log.min_offset() || own.dispatched > log.last_end() {
+fn offsets_are_valid(
+    log: &CommitLogSegments,
+    own: &CrashRecoveryCheckpoint,
+) -> Result<bool, StoreError> {
+    if own.dispatched_phy_offset < log.min_offset() || own.dispatched_phy_offset > log.last_end() {
         return Ok(false);
     }
-    if own.last_record_offset == u64::MAX || own.last_record_offset < log.min_offset() {
-        return Ok(own.last_record_offset != u64::MAX || own.dispatched <= log.min_offset());
+    if own.last_record_phy_offset == u64::MAX || own.last_record_phy_offset < log.min_offset() {
+        return Ok(
+            own.last_record_phy_offset != u64::MAX || own.dispatched_phy_offset <= log.min_offset()
+        );
     }
-    Ok(
-        own.last_record_offset < own.dispatched
-            && is_valid_scan_start(log, own.last_record_offset)?,
-    )
+    Ok(own.last_record_phy_offset < own.dispatched_phy_offset
+        && is_valid_scan_start(log, own.last_record_phy_offset)?)
 }
 
 /// Position of the first record in a segment. In a Raft log, this skips frame headers and frames
@@ -239,7 +243,7 @@ pub(crate) fn recover(
     config: &StoreConfig,
     (clean, flushed): (bool, u64),
     checkpoint: &StoreCheckpoint,
-    own: Option<RecoveryOffsets>,
+    own: Option<CrashRecoveryCheckpoint>,
 ) -> Result<StoreRecoveryResult, StoreError> {
     if log.last_end() == 0 {
         let end_phy_offset = log.min_offset();
@@ -248,12 +252,12 @@ pub(crate) fn recover(
         return Ok(StoreRecoveryResult {
             end_phy_offset,
             confirm_offset: end_phy_offset,
-            last_record_offset: None,
+            last_record_phy_offset: None,
             last_store_timestamp: None,
-            record_count: 0,
-            synced_dispatch_offset: 0,
-            queue_table_end: end_phy_offset,
-            recovery_offsets_valid: false,
+            scanned_record_count: 0,
+            dispatch_synced_phy_offset: 0,
+            queue_manifest_end_phy_offset: end_phy_offset,
+            was_recovery_checkpoint_valid: false,
             queues_rebuilt: false,
         });
     }
@@ -263,7 +267,7 @@ pub(crate) fn recover(
         log.set_known_min_end(known_min_end(log, config, checkpoint, own.as_ref(), stop)?);
     }
     let known = gather_inputs(log, queues, clean, own)?;
-    let (own, trusted) = (&known.recovery_offsets, known.complete_offsets());
+    let (own, trusted) = (&known.recovery_checkpoint, known.complete_offsets());
     let queues_rebuilt = known.queue_count == 0 || known.lacks_queues();
     if let Some(own) = own.as_ref().filter(|_| known.lacks_queues()) {
         tracing::warn!(
@@ -273,32 +277,32 @@ pub(crate) fn recover(
         );
     }
     let queue_start = match known.for_queues() {
-        QueueRecoveryStartPoint::At(position) => position,
-        QueueRecoveryStartPoint::NewestInQueues => queues.max_phy_offset()?,
-        QueueRecoveryStartPoint::ByCheckpoint => start_by_time(log, checkpoint)?,
+        ConsumeQueueRecoveryStartPoint::At(position) => position,
+        ConsumeQueueRecoveryStartPoint::NewestInQueues => queues.max_phy_offset()?,
+        ConsumeQueueRecoveryStartPoint::ByCheckpoint => start_by_time(log, checkpoint)?,
     };
     let mut expected = match own {
         Some(_) => {
             let path = config.root.join(QUEUE_TABLE);
             queue_table::read(&path).map_err(|e| StoreError::io("read", path, e))?
         }
-        None => queue_table::QueueAndIndexManifest::default(),
+        None => queue_table::ConsumeQueueAndIndexManifest::default(),
     };
     if let Some(index) = index
-        && index.lost_files(&expected.index_files, min)
+        && index.lost_files(&expected.index_file_names, min)
     {
         tracing::warn!("index files are missing, rebuilding the index from the log");
-        index.clear(&expected.index_files)?;
+        index.clear(&expected.index_file_names)?;
     }
     let indexed_to = index.and_then(IndexService::last_phy);
     let index_start = index.map_or(u64::MAX, |_| known.for_index(indexed_to));
     if let Some(own) = own
-        && queue_start >= own.dispatch_synced
+        && queue_start >= own.dispatch_synced_phy_offset
     {
         expect_unsynced_units(
             log,
             queues,
-            own.queue_table_end..queue_start,
+            own.queue_manifest_end_phy_offset..queue_start,
             &mut expected.queues,
         )?;
         queues.set_expected(expected.queues);
@@ -326,10 +330,10 @@ pub(crate) fn recover(
     let committed = match config.raft_log {
         Some(frames) => frames
             .committed_phy_offset
-            .max(own.as_ref().map_or(0, |own| own.dispatched)),
+            .max(own.as_ref().map_or(0, |own| own.dispatched_phy_offset)),
         None => u64::MAX,
     };
-    let is_foreign = own.is_none() && known.lost_after_offset.is_none();
+    let is_foreign = own.is_none() && known.records_lost_after_phy_offset.is_none();
     light_queues::catch_up(log, queues, config, queue_start.min(committed), is_foreign)?;
     let mut last = None;
     let mut newest = None;
@@ -363,9 +367,9 @@ pub(crate) fn recover(
     if config.raft_log.is_some() && own.is_none() {
         queues.truncate_to(confirm)?;
     }
-    queues.light.truncate_to(confirm, min)?;
-    queues.light.cover(confirm);
-    if let Err(error) = queues.light.expire(min) {
+    queues.light_queue_index.truncate_to(confirm, min)?;
+    queues.light_queue_index.cover(confirm);
+    if let Err(error) = queues.light_queue_index.expire(min) {
         tracing::error!(%error, "expired messages stay in their light queues");
     }
     log.truncate(end_phy_offset)?;
@@ -376,17 +380,18 @@ pub(crate) fn recover(
         }
     }
     if let (None, Some(own)) = (last, own)
-        && own.last_record_offset != u64::MAX
-        && own.last_record_offset >= min
-        && own.dispatched <= end_phy_offset
+        && own.last_record_phy_offset != u64::MAX
+        && own.last_record_phy_offset >= min
+        && own.dispatched_phy_offset <= end_phy_offset
     {
         let mut head = [0; record::STORE_TIMESTAMP_HEAD];
-        log.read(own.last_record_offset, &mut head)
+        log.read(own.last_record_phy_offset, &mut head)
             .map_err(|e| StoreError::io("read", log.dir(), e))?;
-        last = record::store_timestamp(&head).map(|t| (own.last_record_offset, t));
+        last = record::store_timestamp(&head).map(|t| (own.last_record_phy_offset, t));
     }
-    let recovery_offsets_valid = trusted
-        .is_some_and(|own| own.dispatched == queue_start && own.dispatched <= end_phy_offset);
+    let recovery_offsets_valid = trusted.is_some_and(|own| {
+        own.dispatched_phy_offset == queue_start && own.dispatched_phy_offset <= end_phy_offset
+    });
     if !recovery_offsets_valid && queues.has_unverified_queues() {
         // The table of queues will be deleted. Rebuild now what it shows to be missing.
         queues.load_all()?;
@@ -394,25 +399,26 @@ pub(crate) fn recover(
         queues.sync()?;
     }
     let synced = match trusted {
-        Some(own) if clean => own.dispatched,
-        _ => own.as_ref().map_or(0, |own| own.dispatch_synced),
+        Some(own) if clean => own.dispatched_phy_offset,
+        _ => own.as_ref().map_or(0, |own| own.dispatch_synced_phy_offset),
     };
     Ok(StoreRecoveryResult {
         end_phy_offset,
         confirm_offset: confirm,
-        last_record_offset: last.map(|l| l.0),
+        last_record_phy_offset: last.map(|l| l.0),
         last_store_timestamp: newest.or(last.map(|l| l.1)),
-        record_count,
-        synced_dispatch_offset: synced.min(queue_start).min(confirm),
-        queue_table_end: match trusted {
-            Some(own) if recovery_offsets_valid => own.queue_table_end.min(confirm),
+        scanned_record_count: record_count,
+        dispatch_synced_phy_offset: synced.min(queue_start).min(confirm),
+        queue_manifest_end_phy_offset: match trusted {
+            Some(own) if recovery_offsets_valid => own.queue_manifest_end_phy_offset.min(confirm),
             _ => queue_start.min(confirm),
         },
-        recovery_offsets_valid,
+        was_recovery_checkpoint_valid: recovery_offsets_valid,
         // Without our offsets, the next start would begin at the checkpoint. That may lie behind
         // units that were replaced here and are not on disk yet.
         queues_rebuilt: queues_rebuilt
-            || !recovery_offsets_valid && (own.is_some() || known.lost_after_offset.is_some()),
+            || !recovery_offsets_valid
+                && (own.is_some() || known.records_lost_after_phy_offset.is_some()),
     })
 }
 
@@ -422,7 +428,7 @@ fn expect_unsynced_units(
     log: &CommitLogSegments,
     queues: &ConsumeQueueStore,
     unsynced: Range<u64>,
-    expected: &mut ExpectedQueueOffsetRanges,
+    expected: &mut CheckpointedQueueOffsetRanges,
 ) -> Result<(), StoreError> {
     let from = unsynced.start.max(log.min_offset());
     scan(log, from, unsynced.end, |_, record, _| {
@@ -441,7 +447,7 @@ fn gather_inputs(
     log: &CommitLogSegments,
     queues: &ConsumeQueueStore,
     was_clean_shutdown: bool,
-    own: Option<RecoveryOffsets>,
+    own: Option<CrashRecoveryCheckpoint>,
 ) -> Result<StoreRecoveryInputs, StoreError> {
     let mut known = StoreRecoveryInputs {
         min_phy_offset: log.min_offset(),
@@ -456,11 +462,11 @@ fn gather_inputs(
     };
     match own {
         Some(own) if offsets_are_valid(log, &own)? => {
-            known.recovery_offsets_intact = was_clean_shutdown || is_same_boot(&own.boot_id);
-            known.recovery_offsets = Some(own);
+            known.is_checkpointed_data_intact = was_clean_shutdown || is_same_boot(&own.os_boot_id);
+            known.recovery_checkpoint = Some(own);
         }
-        Some(own) if is_valid_scan_start(log, own.dispatch_synced)? => {
-            known.lost_after_offset = Some(own.dispatch_synced)
+        Some(own) if is_valid_scan_start(log, own.dispatch_synced_phy_offset)? => {
+            known.records_lost_after_phy_offset = Some(own.dispatch_synced_phy_offset)
         }
         _ => {}
     }
@@ -477,7 +483,7 @@ fn dispatch_to_index(
     index_hashes(record, prefix, &mut hashes);
     let store_timestamp = record.store_timestamp;
     let requests = hashes.iter().map(|&hash| PendingIndexEntry {
-        hash,
+        key_hash: hash,
         phy_offset: position,
         store_timestamp,
     });
@@ -492,7 +498,7 @@ fn dispatch_to_queues(
     record: &StoredRecord<'_>,
     config: &StoreConfig,
 ) -> Result<(), StoreError> {
-    if let Some(own) = arrival(queues, record, config)?.filter(|own| !own.queue.is_light) {
+    if let Some(own) = arrival(queues, record, config)?.filter(|own| !own.queue.is_light_queue) {
         queues.push(&own.queue, own.queue_offset, unit(&own))?;
         queues.sync_next_offset(&own.queue);
     }
@@ -517,9 +523,12 @@ pub(crate) fn ignore_disk_full(result: Result<(), StoreError>) -> Result<(), Sto
 pub(crate) fn requests(
     arrival: &DispatchedMessage,
 ) -> impl Iterator<Item = PendingIndexEntry> + '_ {
-    arrival.key_hashes.iter().map(|hash| PendingIndexEntry {
-        hash: *hash,
-        phy_offset: arrival.phy_offset,
-        store_timestamp: arrival.store_timestamp,
-    })
+    arrival
+        .index_key_hashes
+        .iter()
+        .map(|hash| PendingIndexEntry {
+            key_hash: *hash,
+            phy_offset: arrival.phy_offset,
+            store_timestamp: arrival.store_timestamp,
+        })
 }

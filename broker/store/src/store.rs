@@ -1,8 +1,8 @@
 //! The store combines the log, its queues and the index.
 //!
 //! [`MessageStore::append`] assigns offsets to a batch and copies it into the in-memory
-//! [`CommitLogTailRing`], under a short lock. [`MessageStore::drive`] writes the ring's new content
-//! to the log, for all threads at once; if another thread is already writing, it returns
+//! [`CommitLogTailCache`], under a short lock. [`MessageStore::drive`] writes the ring's new
+//! content to the log, for all threads at once; if another thread is already writing, it returns
 //! immediately. After writing, the messages are added to queues and index, and only then are the
 //! listeners called. So a producer that has its response can also find its message.
 //!
@@ -42,14 +42,15 @@ use smallvec::SmallVec;
 use self::open::RecoveredStore;
 use crate::clock::{Clock, ClockStepDetector, Stopwatch};
 use crate::commit_log::frame::{
-    FRAME_HEADER, RaftEntryId, RaftFrameAppendHook, RaftFrameHeader, RaftFrameIndex, begins_frame,
+    FRAME_HEADER, RaftEntryId, RaftFrameAppendHook, RaftFrameHeader, RaftFramePositionIndex,
+    begins_frame,
 };
 use crate::commit_log::record;
-use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedCommitLogRecord, StoredRecord};
-use crate::commit_log::ring::{CHUNK, CommitLogRingWriter, CommitLogTailRing};
+use crate::commit_log::record::{CommitLogRecordPeekResult, END_FILE_MIN_BLANK, StoredRecord};
+use crate::commit_log::ring::{CHUNK, CommitLogTailCache, CommitLogTailCacheWriter};
 use crate::commit_log::segment::CommitLogSegments;
 use crate::config::{FlushDiskType, StoreConfig};
-use crate::consume_queue::lmq_dispatch::LmqDispatch;
+use crate::consume_queue::lmq_dispatch::RecordLmqDispatchPlan;
 use crate::consume_queue::{
     ConsumeQueue, ConsumeQueueLoadListener, ConsumeQueueStore, REFUSED, WATCHED, queue_table,
 };
@@ -57,17 +58,19 @@ use crate::error::{NotWritableReason, PutError, ReadError, StoreError, error_cha
 use crate::fs::disk::{Disk, RealDisk};
 use crate::index::IndexService;
 use crate::put::{
-    AppendResult, AppendedRecord, DiskReservePriority, DispatchedMessage, PutMessage, TagsCode,
+    AppendPriorityOnFullDisk, AppendResult, AppendedRecord, DispatchedMessage, PutMessage, TagsCode,
 };
-use crate::recovery::checkpoint::{RecoveryOffsets, StoreCheckpointFiles, boot_id, is_same_boot};
-use crate::recovery::flush_mark::FlushStateFile;
+use crate::recovery::checkpoint::{
+    CrashRecoveryCheckpoint, StoreCheckpointFiles, boot_id, is_same_boot,
+};
+use crate::recovery::flush_mark::CommitLogFlushStateFile;
 use crate::recovery::{self, QUEUE_TABLE};
 use crate::store::cold_read::ColdReadBufferPool;
 use crate::store::compaction::QueueUnderCompaction;
 use crate::store::dynamic_config::DynamicStoreConfig;
 use crate::store::encoder::{CommitLogRecordFields, EncodedRecord};
 use crate::sync::combining_lock::CombiningLock;
-use crate::sync::signal::{PendingWakeupFlag, WakeSignal};
+use crate::sync::signal::{CoalescingWakeupFlag, WakeSignal};
 
 /// Interval in which [`MessageStore::wait_flushed`] asks for a sync.
 const FLUSH_REQUEST_INTERVAL: Duration = Duration::from_millis(10);
@@ -97,7 +100,7 @@ const MAX_SLICES: usize = 64;
 
 /// When written records become visible to consumers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConfirmOffsetMode {
+pub enum ConfirmOffsetAdvanceMode {
     /// As soon as they are written. For brokers with fixed roles.
     Written,
     /// When `advance_confirm` is called. For dledger groups and controller mode.
@@ -118,7 +121,7 @@ pub struct CommitLogWatermarks {
     pub confirm: u64,
     /// The store failed, and the positions will not rise any more. Whoever waits for them must get
     /// an error.
-    pub poisoned: bool,
+    pub has_store_failed: bool,
 }
 
 /// How the last process that used this store ended.
@@ -181,13 +184,13 @@ pub struct StoreStats {
     /// Written bytes that are not yet synced to disk.
     pub unflushed_bytes: u64,
     /// Number of consume queues, without light queues.
-    pub queues: usize,
+    pub consume_queue_count: usize,
     /// Size of the memory buffer for the end of the log.
-    pub tail_ring_bytes: usize,
+    pub tail_cache_bytes: usize,
     /// When the store was opened, in milliseconds since the epoch.
     pub boot_timestamp: i64,
     /// Number of records that recovery read.
-    pub recovered_records: u64,
+    pub recovery_scanned_record_count: u64,
 }
 
 #[derive(Default)]
@@ -197,29 +200,29 @@ pub(crate) struct StoreCounters {
     pub(crate) put_failed: AtomicU64,
     pub(crate) get_found: AtomicU64,
     pub(crate) get_miss: AtomicU64,
-    pub(crate) get_messages: AtomicU64,
+    pub(crate) get_transferred_messages: AtomicU64,
 }
 
 /// State that is protected by the append lock.
 pub(crate) struct CommitLogAppendState {
-    tail: CommitLogRingWriter,
-    segment_end: u64,
-    pending: Vec<DispatchedMessage>,
-    last_timestamp: i64,
+    tail_cache_writer: CommitLogTailCacheWriter,
+    segment_end_phy_offset: u64,
+    messages_to_dispatch: Vec<DispatchedMessage>,
+    last_store_timestamp: i64,
     /// Whether `append` needs an open gate: in a group that elects its master.
-    needs_leader_term: bool,
+    accepts_appends_only_as_leader: bool,
     /// The master's term or epoch while the gate is open.
     leader_term: Option<u64>,
     /// Buffer for building a frame before it is copied into the ring.
-    frame_buffer: Vec<u8>,
+    raft_frame_buffer: Vec<u8>,
 }
 
 /// State of the thread that is currently writing ([`MessageStore::drive`]).
 struct CommitLogWriterState {
-    batch: Vec<DispatchedMessage>,
-    /// Records that are written but not visible yet (`ConfirmOffsetMode::External`).
-    unconfirmed: VecDeque<DispatchedMessage>,
-    last_record_offset: u64,
+    dispatch_batch: Vec<DispatchedMessage>,
+    /// Records that are written but not visible yet (`ConfirmOffsetAdvanceMode::External`).
+    messages_awaiting_confirm: VecDeque<DispatchedMessage>,
+    last_record_phy_offset: u64,
 }
 
 #[derive(Default)]
@@ -250,89 +253,89 @@ pub struct MessageStore {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) log: Arc<CommitLogSegments>,
     /// Only in a Raft log.
-    pub(crate) frames: Option<RaftFrameIndex>,
+    pub(crate) raft_frame_index: Option<RaftFramePositionIndex>,
     /// Only in a Raft log: notifies the Raft implementation of entries that `append` creates.
     frame_append_hook: OnceLock<Arc<dyn RaftFrameAppendHook>>,
     pub(crate) queues: ConsumeQueueStore,
     pub(crate) index: Option<IndexService>,
-    pub(crate) ring: CommitLogTailRing,
-    pub(crate) append: Mutex<CommitLogAppendState>,
+    pub(crate) tail_cache: CommitLogTailCache,
+    pub(crate) append_state: Mutex<CommitLogAppendState>,
     /// Locked after `append`.
-    pub(crate) compaction_watch: Mutex<Option<QueueUnderCompaction>>,
+    pub(crate) queue_under_compaction: Mutex<Option<QueueUnderCompaction>>,
     writer: CombiningLock<CommitLogWriterState>,
     appended_offset: AtomicU64,
     written_offset: AtomicU64,
     flushed_offset: AtomicU64,
     confirm_offset: AtomicU64,
-    external_confirm: AtomicBool,
-    confirm_limit: AtomicU64,
+    is_confirm_set_by_replication: AtomicBool,
+    requested_confirm_offset: AtomicU64,
     /// In a plain log: the limit of the last dispatch. `confirm_offset` is the border of a record,
     /// so it may have stayed below.
-    last_dispatch_limit: AtomicU64,
+    last_dispatch_limit_phy_offset: AtomicU64,
     /// If the last data came as raw bytes or received frames, records from this position on are
     /// read back from the log to add them to queues and index. Otherwise `u64::MAX`, because
     /// `append` already provides this information.
     reput_from_offset: AtomicU64,
     /// Store timestamp of the last record below `written_offset`. Set before `written_offset`.
-    written_timestamp: AtomicI64,
-    flushed_timestamp: AtomicI64,
+    last_written_store_timestamp: AtomicI64,
+    last_flushed_store_timestamp: AtomicI64,
     /// End of the range that the writer is writing, and start of the range that is being filled
     /// with zeros. The two ranges must never overlap.
-    writing_until: AtomicU64,
-    zeroing_from: AtomicU64,
-    zeroing_lock: Mutex<()>,
+    ongoing_write_end_phy_offset: AtomicU64,
+    zero_fill_start_phy_offset: AtomicU64,
+    zero_fill_lock: Mutex<()>,
     preallocated_offset: AtomicU64,
-    flush_wanted: PendingWakeupFlag,
+    flush_requested: CoalescingWakeupFlag,
     flush_done: (Mutex<()>, Condvar),
     /// Locked while the log is synced, from reading `written_offset` until `flushed_offset` is
     /// raised. The log must not be cut meanwhile.
     flush_lock: Mutex<()>,
     /// Locked while the log is given a new start. Background threads lock it from choosing a
     /// segment until they have created or deleted it. Lock it before all others.
-    reset_lock: ReentrantMutex<()>,
-    flush_mark: FlushStateFile,
+    commit_log_reset_lock: ReentrantMutex<()>,
+    flush_state_file: CommitLogFlushStateFile,
     /// Up to this position, the log was written by an earlier process on the same boot. Unsynced
     /// data below it must be written again before it is synced ([`crate::recovery::flush_mark`]).
-    previous_process_end: AtomicU64,
+    previous_run_end_phy_offset: AtomicU64,
     arrival_listeners: RwLock<Vec<MessageArrivalListener>>,
     watermark_listeners: RwLock<Vec<WatermarkListener>>,
-    pub(crate) deletion_guard: OnceLock<CommitLogDeletionPredicate>,
-    poison_reason: Mutex<Option<String>>,
-    poisoned: AtomicBool,
+    pub(crate) segment_deletion_predicate: OnceLock<CommitLogDeletionPredicate>,
+    fatal_error_reason: Mutex<Option<String>>,
+    has_fatal_error: AtomicBool,
     /// Set if the disk is fuller than the limit, or if a write found no space. In the second case
     /// only a successful write clears it.
     pub(crate) disk_full_reason: Mutex<Option<String>>,
     pub(crate) is_disk_full: AtomicBool,
-    pub(crate) write_awaits_space: AtomicBool,
+    pub(crate) is_write_waiting_for_disk_space: AtomicBool,
     /// Only segments that end before this position may be deleted. In a Raft log, it is the end of
     /// an entry that can no longer be removed from the log.
-    pub(crate) deletable_offset: AtomicU64,
+    pub(crate) deletable_below_phy_offset: AtomicU64,
     closed: AtomicBool,
-    pub(crate) delete_now: AtomicBool,
-    last_clean: Mutex<Option<Stopwatch>>,
-    pub(crate) clock_steps: Mutex<ClockStepDetector>,
+    pub(crate) is_manual_cleanup_requested: AtomicBool,
+    since_last_cleanup: Mutex<Option<Stopwatch>>,
+    pub(crate) clock_step_detector: Mutex<ClockStepDetector>,
     /// Where the log ended when this broker began to take messages as a master, and when that was.
-    pub(crate) takeover_offset_and_time: Mutex<Option<(u64, Duration)>>,
-    last_flush: Mutex<Stopwatch>,
-    pub(crate) cold_readers: ColdReadBufferPool,
+    pub(crate) became_master_offset_and_time: Mutex<Option<(u64, Duration)>>,
+    since_last_flush: Mutex<Stopwatch>,
+    pub(crate) cold_read_buffers: ColdReadBufferPool,
     pub(crate) counters: StoreCounters,
-    pub(crate) memory_bytes: u64,
+    pub(crate) usable_ram_bytes: u64,
     boot_timestamp: i64,
-    recovered_records: u64,
+    recovery_scanned_record_count: u64,
     last_shutdown: LastShutdown,
     /// See [`MessageStore::truncation_count`].
     truncation_count: AtomicU64,
     checkpoint: Mutex<StoreCheckpointState>,
     signals: Arc<StoreThreadSignals>,
     threads: Mutex<Vec<JoinHandle>>,
-    root_lock: Mutex<Option<StoreDirLock>>,
+    store_dir_lock: Mutex<Option<StoreDirLock>>,
 }
 
 struct StoreCheckpointState {
     files: StoreCheckpointFiles,
-    offsets: RecoveryOffsets,
-    last_sync: Stopwatch,
-    synced_dispatch_offset: u64,
+    recovery_checkpoint: CrashRecoveryCheckpoint,
+    since_last_sync: Stopwatch,
+    dispatch_synced_phy_offset: u64,
 }
 
 impl MessageStore {
@@ -360,126 +363,126 @@ impl MessageStore {
         disk: Arc<dyn Disk>,
     ) -> Result<Arc<MessageStore>, StoreError> {
         let RecoveredStore {
-            root_lock,
+            store_dir_lock: root_lock,
             log,
-            frames,
+            raft_frame_index: frames,
             queues,
             index,
-            files,
+            checkpoint_files: files,
             checkpoint,
-            flush_mark,
-            recovered,
+            flush_state_file: flush_mark,
+            recovery_result: recovered,
             last_shutdown,
             flushed_offset,
-            previous_process_end,
+            previous_run_end_phy_offset: previous_process_end,
         } = RecoveredStore::open(&config, &clock, &disk)?;
         let end = recovered.end_phy_offset;
-        let memory_bytes = crate::fs::platform::memory_bytes(config.memory_limit);
+        let memory_bytes = crate::fs::platform::memory_bytes(config.process_memory_limit_bytes);
         let ring_bytes = config
-            .tail_ring_bytes
+            .tail_cache_bytes
             .max(4 * (config.max_message_size + record::RECORD_OVERHEAD) + CHUNK);
-        let (ring, tail) = CommitLogTailRing::new(ring_bytes, end);
+        let (ring, tail) = CommitLogTailCache::new(ring_bytes, end);
         let segment_end = end - end % log.segment_size() + log.segment_size();
         let last_timestamp = recovered.last_store_timestamp.unwrap_or(0);
         let now = clock.now_ms();
-        let offsets = RecoveryOffsets {
+        let offsets = CrashRecoveryCheckpoint {
             checkpoint,
-            boot_id: boot_id(),
+            os_boot_id: boot_id(),
             // Differs from every real position, so that the first round saves the offsets.
-            dispatched: u64::MAX,
-            dispatch_synced: recovered.synced_dispatch_offset,
-            last_record_offset: recovered.last_record_offset.unwrap_or(u64::MAX),
+            dispatched_phy_offset: u64::MAX,
+            dispatch_synced_phy_offset: recovered.dispatch_synced_phy_offset,
+            last_record_phy_offset: recovered.last_record_phy_offset.unwrap_or(u64::MAX),
             queue_count: 0,
-            last_indexed_offset: u64::MAX,
-            queue_table_end: recovered.queue_table_end,
+            last_indexed_phy_offset: u64::MAX,
+            queue_manifest_end_phy_offset: recovered.queue_manifest_end_phy_offset,
         };
         let signals = Arc::new(StoreThreadSignals::default());
         let store = Arc::new(MessageStore {
-            append: Mutex::new(CommitLogAppendState {
-                tail,
-                segment_end,
-                pending: Vec::new(),
-                last_timestamp,
-                needs_leader_term: frames.is_some(),
+            append_state: Mutex::new(CommitLogAppendState {
+                tail_cache_writer: tail,
+                segment_end_phy_offset: segment_end,
+                messages_to_dispatch: Vec::new(),
+                last_store_timestamp: last_timestamp,
+                accepts_appends_only_as_leader: frames.is_some(),
                 leader_term: None,
-                frame_buffer: Vec::new(),
+                raft_frame_buffer: Vec::new(),
             }),
-            compaction_watch: Mutex::default(),
+            queue_under_compaction: Mutex::default(),
             writer: CombiningLock::new(CommitLogWriterState {
-                batch: Vec::new(),
-                unconfirmed: VecDeque::new(),
-                last_record_offset: recovered.last_record_offset.unwrap_or(u64::MAX),
+                dispatch_batch: Vec::new(),
+                messages_awaiting_confirm: VecDeque::new(),
+                last_record_phy_offset: recovered.last_record_phy_offset.unwrap_or(u64::MAX),
             }),
             appended_offset: AtomicU64::new(end),
             written_offset: AtomicU64::new(end),
             flushed_offset: AtomicU64::new(flushed_offset),
             confirm_offset: AtomicU64::new(recovered.confirm_offset),
-            external_confirm: AtomicBool::new(frames.is_some()),
-            confirm_limit: AtomicU64::new(recovered.confirm_offset),
-            last_dispatch_limit: AtomicU64::new(0),
+            is_confirm_set_by_replication: AtomicBool::new(frames.is_some()),
+            requested_confirm_offset: AtomicU64::new(recovered.confirm_offset),
+            last_dispatch_limit_phy_offset: AtomicU64::new(0),
             reput_from_offset: AtomicU64::new(match frames {
                 Some(_) => recovered.confirm_offset,
                 None => u64::MAX,
             }),
-            written_timestamp: AtomicI64::new(last_timestamp),
-            flushed_timestamp: AtomicI64::new(0),
-            writing_until: AtomicU64::new(end),
-            zeroing_from: AtomicU64::new(u64::MAX),
-            zeroing_lock: Mutex::new(()),
+            last_written_store_timestamp: AtomicI64::new(last_timestamp),
+            last_flushed_store_timestamp: AtomicI64::new(0),
+            ongoing_write_end_phy_offset: AtomicU64::new(end),
+            zero_fill_start_phy_offset: AtomicU64::new(u64::MAX),
+            zero_fill_lock: Mutex::new(()),
             preallocated_offset: AtomicU64::new(end),
-            flush_wanted: PendingWakeupFlag::new(),
+            flush_requested: CoalescingWakeupFlag::new(),
             flush_done: (Mutex::new(()), Condvar::new()),
             flush_lock: Mutex::new(()),
-            reset_lock: ReentrantMutex::new(()),
-            flush_mark,
-            previous_process_end: AtomicU64::new(previous_process_end),
+            commit_log_reset_lock: ReentrantMutex::new(()),
+            flush_state_file: flush_mark,
+            previous_run_end_phy_offset: AtomicU64::new(previous_process_end),
             arrival_listeners: RwLock::new(Vec::new()),
             watermark_listeners: RwLock::new(Vec::new()),
-            deletion_guard: OnceLock::new(),
-            poison_reason: Mutex::new(None),
-            poisoned: AtomicBool::new(false),
+            segment_deletion_predicate: OnceLock::new(),
+            fatal_error_reason: Mutex::new(None),
+            has_fatal_error: AtomicBool::new(false),
             disk_full_reason: Mutex::new(None),
             is_disk_full: AtomicBool::new(false),
-            write_awaits_space: AtomicBool::new(false),
-            deletable_offset: AtomicU64::new(if frames.is_some() { 0 } else { u64::MAX }),
+            is_write_waiting_for_disk_space: AtomicBool::new(false),
+            deletable_below_phy_offset: AtomicU64::new(if frames.is_some() { 0 } else { u64::MAX }),
             closed: AtomicBool::new(false),
-            delete_now: AtomicBool::new(false),
-            last_clean: Mutex::new(None),
-            clock_steps: Mutex::default(),
-            takeover_offset_and_time: Mutex::default(),
-            last_flush: Mutex::new(Stopwatch::start()),
-            cold_readers: ColdReadBufferPool::default(),
+            is_manual_cleanup_requested: AtomicBool::new(false),
+            since_last_cleanup: Mutex::new(None),
+            clock_step_detector: Mutex::default(),
+            became_master_offset_and_time: Mutex::default(),
+            since_last_flush: Mutex::new(Stopwatch::start()),
+            cold_read_buffers: ColdReadBufferPool::default(),
             counters: StoreCounters::default(),
-            memory_bytes,
+            usable_ram_bytes: memory_bytes,
             boot_timestamp: now,
-            recovered_records: recovered.record_count,
+            recovery_scanned_record_count: recovered.scanned_record_count,
             last_shutdown,
             truncation_count: AtomicU64::new(0),
             checkpoint: Mutex::new(StoreCheckpointState {
                 files,
-                offsets,
-                last_sync: Stopwatch::start(),
-                synced_dispatch_offset: recovered.synced_dispatch_offset,
+                recovery_checkpoint: offsets,
+                since_last_sync: Stopwatch::start(),
+                dispatch_synced_phy_offset: recovered.dispatch_synced_phy_offset,
             }),
             signals: signals.clone(),
             threads: Mutex::new(Vec::new()),
-            root_lock: Mutex::new(Some(root_lock)),
+            store_dir_lock: Mutex::new(Some(root_lock)),
             dynamic_config: DynamicStoreConfig::new(&config),
             config,
             clock,
             disk,
             log,
-            frames,
+            raft_frame_index: frames,
             frame_append_hook: OnceLock::new(),
             queues,
             index,
-            ring,
+            tail_cache: ring,
         });
         store.check_disk();
-        if store.config.background_threads {
+        if store.config.spawns_background_threads {
             store.start_threads()?;
         }
-        store.flush_wanted.request(&store.signals.flush);
+        store.flush_requested.request(&store.signals.flush);
         Ok(store)
     }
 
@@ -564,7 +567,7 @@ impl MessageStore {
         let limit = self.config.max_light_queues;
         if self.is_light_queue(topic)
             && self.light_queue_count() >= limit
-            && self.queues.light.info(topic).is_none()
+            && self.queues.light_queue_index.info(topic).is_none()
         {
             return Err(StoreError::Invalid(format!(
                 "{topic} would be a new light queue, and there are {limit} already (maxLmqConsumeQueueNum)"
@@ -609,7 +612,7 @@ impl MessageStore {
     ) -> Option<ReadError> {
         match error {
             StoreError::Io { source, .. } | StoreError::Sync { source, .. } => {
-                Some(self.log.read_errors.of_queue(topic, queue_id, source))
+                Some(self.log.read_error_logger.of_queue(topic, queue_id, source))
             }
             StoreError::Read(error) => Some(error),
             error => {
@@ -701,7 +704,7 @@ impl MessageStore {
             written,
             flushed,
             confirm,
-            poisoned: self.poisoned.load(Ordering::Acquire),
+            has_store_failed: self.has_fatal_error.load(Ordering::Acquire),
         }
     }
 
@@ -722,17 +725,20 @@ impl MessageStore {
     }
 
     /// Chooses what advances the confirm offset from its current position.
-    pub fn set_confirm(&self, confirm: ConfirmOffsetMode) {
-        self.confirm_limit
+    pub fn set_confirm(&self, confirm: ConfirmOffsetAdvanceMode) {
+        self.requested_confirm_offset
             .store(self.confirm_offset(), Ordering::Release);
-        self.external_confirm
-            .store(confirm == ConfirmOffsetMode::External, Ordering::Release);
+        self.is_confirm_set_by_replication.store(
+            confirm == ConfirmOffsetAdvanceMode::External,
+            Ordering::Release,
+        );
     }
 
     /// Makes records that end at or below `offset` visible as soon as they are written. A lower
     /// value than before has no effect.
     pub fn advance_confirm(&self, offset: u64) {
-        self.confirm_limit.fetch_max(offset, Ordering::AcqRel);
+        self.requested_confirm_offset
+            .fetch_max(offset, Ordering::AcqRel);
         self.drive();
     }
 
@@ -751,7 +757,7 @@ impl MessageStore {
     /// Sets the function that is asked before a file of the log is deleted. It can only be set
     /// once. A file that must be kept stays even if the disk is full.
     pub fn set_deletion_guard(&self, guard: CommitLogDeletionPredicate) {
-        let _ = self.deletion_guard.set(guard);
+        let _ = self.segment_deletion_predicate.set(guard);
     }
 
     fn notify_watermarks(&self) {
@@ -767,10 +773,10 @@ impl MessageStore {
         runtime::blocking::debug_assert_may_block();
         let is_done = || {
             let is_done =
-                self.flushed_offset() >= position || self.poisoned.load(Ordering::Acquire);
+                self.flushed_offset() >= position || self.has_fatal_error.load(Ordering::Acquire);
             if !is_done {
                 // A sync covers only what is written, and another thread may still be writing.
-                self.flush_wanted.request(&self.signals.flush);
+                self.flush_requested.request(&self.signals.flush);
             }
             is_done
         };
@@ -789,9 +795,9 @@ impl MessageStore {
 
     /// Refuses all writes until the broker is restarted.
     pub fn poison(&self, reason: String) {
-        self.flush_mark.record_failure();
+        self.flush_state_file.record_failure();
         {
-            let mut poison = self.poison_reason.lock();
+            let mut poison = self.fatal_error_reason.lock();
             if poison.is_none() {
                 tracing::error!(
                     reason,
@@ -800,7 +806,7 @@ impl MessageStore {
                 *poison = Some(reason);
             }
         }
-        self.poisoned.store(true, Ordering::Release);
+        self.has_fatal_error.store(true, Ordering::Release);
         let _guard = self.flush_done.0.lock();
         self.flush_done.1.notify_all();
         drop(_guard);
@@ -809,7 +815,7 @@ impl MessageStore {
 
     /// Why the store failed. It accepts no writes until the broker is restarted.
     pub fn poisoned(&self) -> Option<String> {
-        self.poison_reason.lock().clone()
+        self.fatal_error_reason.lock().clone()
     }
 
     /// Checks whether the store accepts new messages.
@@ -821,7 +827,7 @@ impl MessageStore {
         if self.closed.load(Ordering::Acquire) {
             return Err(NotWritableReason::Shutdown);
         }
-        if self.poisoned.load(Ordering::Acquire) {
+        if self.has_fatal_error.load(Ordering::Acquire) {
             return Err(NotWritableReason::Poisoned(
                 self.poisoned().unwrap_or_default(),
             ));
@@ -914,7 +920,7 @@ impl MessageStore {
             self.expect_no_queues(&mut checkpoint)?;
         }
         let restarted = {
-            let (_writer, _append) = (self.writer.lock(), self.append.lock());
+            let (_writer, _append) = (self.writer.lock(), self.append_state.lock());
             match is_outdated() {
                 Ok(true) => self.queues.restart_queue(&queue, end),
                 other => other.map(drop),
@@ -929,12 +935,12 @@ impl MessageStore {
     /// Must precede the removal of queue files. Otherwise, after a crash in between, the next start
     /// would treat them as missing.
     fn expect_no_queues(&self, checkpoint: &mut StoreCheckpointState) -> Result<(), StoreError> {
-        checkpoint.offsets.queue_count = 0;
-        checkpoint.offsets.queue_table_end = self.confirm_offset();
+        checkpoint.recovery_checkpoint.queue_count = 0;
+        checkpoint.recovery_checkpoint.queue_manifest_end_phy_offset = self.confirm_offset();
         let path = self.config.root.join("offsets");
         checkpoint
             .files
-            .write(&checkpoint.offsets)
+            .write(&checkpoint.recovery_checkpoint)
             .map_err(|e| StoreError::io("write", path, e))?;
         remove_queue_table(&self.config)
     }
@@ -948,27 +954,27 @@ impl MessageStore {
         StoreStats {
             commit_log_disk_ratio: log.ratio(),
             consume_queue_disk_ratio: queues.ratio(),
-            disk_total_bytes: log.total,
-            disk_free_bytes: log.free,
+            disk_total_bytes: log.total_bytes,
+            disk_free_bytes: log.free_bytes,
             dispatch_behind_bytes: written - self.confirm_offset().min(written),
             put_message_times: count(&self.counters.put_times),
             put_message_bytes: count(&self.counters.put_bytes),
             put_message_failed_times: count(&self.counters.put_failed),
             get_found_times: count(&self.counters.get_found),
             get_miss_times: count(&self.counters.get_miss),
-            get_transferred_messages: count(&self.counters.get_messages),
+            get_transferred_messages: count(&self.counters.get_transferred_messages),
             unflushed_bytes: written - self.flushed_offset().min(written),
-            queues: self.queues.count(),
-            tail_ring_bytes: self.ring.bytes(),
+            consume_queue_count: self.queues.count(),
+            tail_cache_bytes: self.tail_cache.bytes(),
             boot_timestamp: self.boot_timestamp,
-            recovered_records: self.recovered_records,
+            recovery_scanned_record_count: self.recovery_scanned_record_count,
         }
     }
 
     fn flush_all_written(&self) {
         self.drive();
         while self.flushed_offset() < self.written_offset()
-            && !self.poisoned.load(Ordering::Acquire)
+            && !self.has_fatal_error.load(Ordering::Acquire)
         {
             self.flush_to_disk();
         }
@@ -987,10 +993,10 @@ impl MessageStore {
             while self.write_round(&mut writer) {}
         }
         self.flush_all_written();
-        if !self.poisoned.load(Ordering::Acquire) {
+        if !self.has_fatal_error.load(Ordering::Acquire) {
             match self.save_offsets(true) {
                 Ok(()) if self.written_offset() == self.appended_offset() => {
-                    self.flush_mark.record_sync(self.flushed_offset());
+                    self.flush_state_file.record_sync(self.flushed_offset());
                     // Without this file, a Java broker trusts all files.
                     if let Err(error) = fs::remove_file(abort_file(&self.config)) {
                         tracing::warn!(%error, "the abort file could not be removed");
@@ -1006,7 +1012,7 @@ impl MessageStore {
                 }
             }
         }
-        *self.root_lock.lock() = None;
+        *self.store_dir_lock.lock() = None;
     }
 
     fn stop_threads(&self) {

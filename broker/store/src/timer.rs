@@ -5,7 +5,8 @@
 //! about 17 minutes, with 32 bytes for each message. Only the file of the current period is in
 //! memory, so the number of waiting messages is limited by the disk alone, and a start does not
 //! read the log. Records are only appended to a file, and duplicates are ignored: after a crash or
-//! a promotion the records behind the last [`TimerProgress`] are added again. There is no clock here.
+//! a promotion the records behind the last [`TimerDeliveryProgress`] are added again. There is no
+//! clock here.
 //!
 //! Apache's broker has the same information in `timerwheel`, `timerlog/` and `config/timercheck`:
 //! see [`upstream`].
@@ -24,7 +25,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 pub use checkpoint::TimerCheckpoint;
-pub use progress::{ClockRollbacks, TimerProgress, TimerProgressFiles, synced_timer_progress};
+pub use progress::{
+    TimerClockRollbackHistory, TimerDeliveryProgress, TimerProgressFiles, synced_timer_progress,
+};
 pub use upstream::{ApacheTimerWheelFiles, TimerWheelExportParams as TimerHandOver};
 
 use crate::commit_log::record::{StoredRecord, i32_at, i64_at, java_hash};
@@ -199,23 +202,26 @@ impl CompactTimerIndexEntry {
 }
 
 #[derive(Default)]
-struct TimerBucket {
+struct TimerIndexPeriodFile {
     entry_count: u64,
     /// Whether the file must be synced.
-    is_dirty: bool,
-    pending_by_topic_hash: HashMap<i32, i64>,
+    needs_fsync: bool,
+    pending_count_by_topic_hash: HashMap<i32, i64>,
     /// The unit of the file with the highest position.
     newest: Option<TimerIndexEntry>,
     /// While records are added again: a position, and the units of the file from there on.
     unrepeated_entries: Option<(u64, HashSet<TimerIndexEntry>)>,
 }
 
-impl TimerBucket {
+impl TimerIndexPeriodFile {
     fn count(&mut self, topic_hash: i32, by: i64) {
-        let waiting = self.pending_by_topic_hash.entry(topic_hash).or_default();
+        let waiting = self
+            .pending_count_by_topic_hash
+            .entry(topic_hash)
+            .or_default();
         *waiting += by;
         if *waiting == 0 {
-            self.pending_by_topic_hash.remove(&topic_hash);
+            self.pending_count_by_topic_hash.remove(&topic_hash);
         }
     }
 }
@@ -224,15 +230,15 @@ impl TimerBucket {
 pub struct TimerIndex {
     dir: PathBuf,
     /// The files by the begin of their period.
-    buckets: BTreeMap<i64, TimerBucket>,
+    files_by_period_start_ms: BTreeMap<i64, TimerIndexPeriodFile>,
     /// The units of the current period by time.
-    loaded_entries: BTreeMap<i64, Vec<CompactTimerIndexEntry>>,
-    /// Files of periods that begin before this time are in `loaded_entries`.
+    loaded_entries_by_due_ms: BTreeMap<i64, Vec<CompactTimerIndexEntry>>,
+    /// Files of periods that begin before this time are in `loaded_entries_by_due_ms`.
     loaded_until_ms: i64,
     /// Messages that are due before this time were delivered before the index was opened.
     delivered_until_ms: i64,
     /// The unit with the highest position, also if its file is deleted.
-    newest: Option<TimerIndexEntry>,
+    last_appended_entry: Option<TimerIndexEntry>,
 }
 
 fn keep_newest(newest: &mut Option<TimerIndexEntry>, unit: &TimerIndexEntry) {
@@ -251,11 +257,11 @@ impl TimerIndex {
     pub fn open(dir: PathBuf, from_ms: i64) -> io::Result<Self> {
         fs::create_dir_all(&dir)?;
         let mut index = Self {
-            buckets: BTreeMap::new(),
-            loaded_entries: BTreeMap::new(),
+            files_by_period_start_ms: BTreeMap::new(),
+            loaded_entries_by_due_ms: BTreeMap::new(),
             loaded_until_ms: i64::MIN,
             delivered_until_ms: from_ms,
-            newest: None,
+            last_appended_entry: None,
             dir,
         };
         let mut newest = None;
@@ -265,10 +271,10 @@ impl TimerIndex {
                 fs::remove_file(index.path(begin))?;
                 continue;
             }
-            let mut span = TimerBucket {
+            let mut span = TimerIndexPeriodFile {
                 // An incomplete unit at the end will be overwritten.
                 entry_count: fs::metadata(index.path(begin))?.len() / UNIT as u64,
-                ..TimerBucket::default()
+                ..TimerIndexPeriodFile::default()
             };
             index.read(begin, span.entry_count, |unit| {
                 keep_newest(&mut newest, &unit);
@@ -277,16 +283,16 @@ impl TimerIndex {
                     span.count(unit.topic_hash, unit.kind.pending_delta());
                 }
             })?;
-            index.buckets.insert(begin, span);
+            index.files_by_period_start_ms.insert(begin, span);
         }
-        index.newest = newest;
+        index.last_appended_entry = newest;
         Ok(index)
     }
 
     /// The unit with the highest position. If the log still has its record, it has those of all
     /// units.
     pub fn newest(&self) -> Option<TimerIndexEntry> {
-        self.newest
+        self.last_appended_entry
     }
 
     /// Removes all units.
@@ -295,11 +301,11 @@ impl TimerIndex {
     ///
     /// If a file cannot be deleted.
     pub fn clear(&mut self) -> io::Result<()> {
-        for begin in std::mem::take(&mut self.buckets).into_keys() {
+        for begin in std::mem::take(&mut self.files_by_period_start_ms).into_keys() {
             fs::remove_file(self.path(begin))?;
         }
-        self.loaded_entries.clear();
-        self.newest = None;
+        self.loaded_entries_by_due_ms.clear();
+        self.last_appended_entry = None;
         self.loaded_until_ms = i64::MIN;
         Ok(())
     }
@@ -360,22 +366,28 @@ impl TimerIndex {
         for (begin, mut units) in by_span {
             self.remove_duplicates(begin, &mut units)?;
             let bytes: Vec<u8> = units.iter().flat_map(|unit| unit.encode()).collect();
-            let at = self.buckets.get(&begin).map_or(0, |span| span.entry_count);
+            let at = self
+                .files_by_period_start_ms
+                .get(&begin)
+                .map_or(0, |span| span.entry_count);
             OpenOptions::new()
                 .write(true)
                 .create(true)
                 .truncate(false)
                 .open(self.path(begin))?
                 .write_all_at(&bytes, at * UNIT as u64)?;
-            let span = self.buckets.entry(begin).or_default();
+            let span = self.files_by_period_start_ms.entry(begin).or_default();
             span.entry_count += units.len() as u64;
-            span.is_dirty = true;
+            span.needs_fsync = true;
             for unit in units {
-                keep_newest(&mut self.newest, unit);
+                keep_newest(&mut self.last_appended_entry, unit);
                 keep_newest(&mut span.newest, unit);
                 span.count(unit.topic_hash, unit.kind.pending_delta());
                 if begin < self.loaded_until_ms {
-                    let slot = self.loaded_entries.entry(unit.due_ms).or_default();
+                    let slot = self
+                        .loaded_entries_by_due_ms
+                        .entry(unit.due_ms)
+                        .or_default();
                     slot.push(CompactTimerIndexEntry::new(unit));
                 }
             }
@@ -395,7 +407,7 @@ impl TimerIndex {
         let (Some(first), Some(last), Some(span)) = (
             positions().min(),
             positions().max(),
-            self.buckets.get_mut(&begin),
+            self.files_by_period_start_ms.get_mut(&begin),
         ) else {
             return Ok(());
         };
@@ -411,7 +423,7 @@ impl TimerIndex {
             })?,
         }
         units.retain(|unit| !known.remove(*unit));
-        if let Some(span) = self.buckets.get_mut(&begin) {
+        if let Some(span) = self.files_by_period_start_ms.get_mut(&begin) {
             span.unrepeated_entries = (last < newest.phy_offset).then_some((last + 1, known));
         }
         Ok(())
@@ -424,9 +436,9 @@ impl TimerIndex {
     /// If syncing fails; the data may then be lost.
     pub fn sync(&mut self) -> io::Result<()> {
         let dirty: Vec<i64> = self
-            .buckets
+            .files_by_period_start_ms
             .iter()
-            .filter(|(_, span)| span.is_dirty)
+            .filter(|(_, span)| span.needs_fsync)
             .map(|(begin, _)| *begin)
             .collect();
         for begin in &dirty {
@@ -436,8 +448,8 @@ impl TimerIndex {
             File::open(&self.dir)?.sync_data()?;
         }
         for begin in dirty {
-            if let Some(span) = self.buckets.get_mut(&begin) {
-                span.is_dirty = false;
+            if let Some(span) = self.files_by_period_start_ms.get_mut(&begin) {
+                span.needs_fsync = false;
             }
         }
         Ok(())
@@ -445,8 +457,14 @@ impl TimerIndex {
 
     /// The next time at which a message may be due.
     pub fn next(&self) -> Option<i64> {
-        let far = self.buckets.range(self.loaded_until_ms..).next();
-        let near = self.loaded_entries.first_key_value().map(|(due, _)| *due);
+        let far = self
+            .files_by_period_start_ms
+            .range(self.loaded_until_ms..)
+            .next();
+        let near = self
+            .loaded_entries_by_due_ms
+            .first_key_value()
+            .map(|(due, _)| *due);
         let far = far.map(|(begin, _)| *begin);
         near.into_iter().chain(far).min()
     }
@@ -459,12 +477,12 @@ impl TimerIndex {
     /// If an index file cannot be read.
     pub fn take_due(&mut self, until: i64) -> io::Result<Option<(i64, Vec<TimerIndexEntry>)>> {
         loop {
-            if let Some(slot) = self.loaded_entries.first_entry() {
+            if let Some(slot) = self.loaded_entries_by_due_ms.first_entry() {
                 if *slot.key() > until {
                     return Ok(None);
                 }
                 let (due, near) = slot.remove_entry();
-                if let Some(span) = self.buckets.get_mut(&bucket_of(due)) {
+                if let Some(span) = self.files_by_period_start_ms.get_mut(&bucket_of(due)) {
                     for unit in &near {
                         let counts = unit.unit(due).kind.pending_delta();
                         span.count(unit.topic_hash, -counts);
@@ -481,7 +499,11 @@ impl TimerIndex {
 
     /// Reads the next file, if its period does not begin after `until`.
     fn load_next(&mut self, until: i64) -> io::Result<bool> {
-        let Some((&begin, span)) = self.buckets.range(self.loaded_until_ms..).next() else {
+        let Some((&begin, span)) = self
+            .files_by_period_start_ms
+            .range(self.loaded_until_ms..)
+            .next()
+        else {
             return Ok(false);
         };
         if begin > until {
@@ -496,7 +518,10 @@ impl TimerIndex {
             }
         })?;
         for (due, units) in near {
-            self.loaded_entries.entry(due).or_default().extend(units);
+            self.loaded_entries_by_due_ms
+                .entry(due)
+                .or_default()
+                .extend(units);
         }
         self.loaded_until_ms = begin + BUCKET_MS;
         Ok(true)
@@ -519,13 +544,13 @@ impl TimerIndex {
     ///
     /// If a file cannot be deleted.
     pub fn delete_files_before(&mut self, until: i64) -> io::Result<()> {
-        while let Some((&begin, _)) = self.buckets.first_key_value() {
+        while let Some((&begin, _)) = self.files_by_period_start_ms.first_key_value() {
             if begin + BUCKET_MS > until {
                 break;
             }
             match fs::remove_file(self.path(begin)) {
                 Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-                _ => self.buckets.remove(&begin),
+                _ => self.files_by_period_start_ms.remove(&begin),
             };
         }
         Ok(())
@@ -535,9 +560,9 @@ impl TimerIndex {
     pub fn waiting(&self) -> HashMap<i32, i64> {
         let mut all = HashMap::new();
         for (hash, count) in self
-            .buckets
+            .files_by_period_start_ms
             .values()
-            .flat_map(|span| &span.pending_by_topic_hash)
+            .flat_map(|span| &span.pending_count_by_topic_hash)
         {
             *all.entry(*hash).or_default() += count;
         }
@@ -554,7 +579,7 @@ impl TimerIndex {
         from_ms: i64,
         mut each: impl FnMut(TimerIndexEntry) -> io::Result<()>,
     ) -> io::Result<()> {
-        for (begin, span) in self.buckets.range(bucket_of(from_ms)..) {
+        for (begin, span) in self.files_by_period_start_ms.range(bucket_of(from_ms)..) {
             let mut units = Vec::with_capacity(span.entry_count as usize);
             self.read(*begin, span.entry_count, |unit| {
                 if unit.due_ms >= from_ms {
@@ -574,7 +599,7 @@ impl TimerIndex {
     /// If an index file cannot be read.
     pub fn only_in(&self, from_ms: i64, log: Range<u64>) -> io::Result<Vec<TimerIndexEntry>> {
         let mut found = Vec::new();
-        for (begin, span) in self.buckets.range(bucket_of(from_ms)..) {
+        for (begin, span) in self.files_by_period_start_ms.range(bucket_of(from_ms)..) {
             self.read(*begin, span.entry_count, |unit| {
                 if unit.due_ms >= from_ms && log.contains(&unit.phy_offset) {
                     found.push(unit);

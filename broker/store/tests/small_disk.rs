@@ -201,7 +201,11 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
         store.shutdown();
         drop(store);
         let store = open(config);
-        assert_eq!(store.stats().recovered_records, 0, "stopped in order");
+        assert_eq!(
+            store.stats().recovery_scanned_record_count,
+            0,
+            "stopped in order"
+        );
         assert!(bodies(&store, "t", 0, 0) == sender.acknowledged);
         check_lite_queue(&store, sender.acknowledged.len());
         let last = sender.acknowledged.len() - 1;

@@ -29,8 +29,8 @@ impl Disk for FillingDisk {
 
     fn usage(&self, _: &Path) -> DiskUsage {
         DiskUsage {
-            total: 100 << 30,
-            free: (100 - self.percent_used.load(Ordering::SeqCst)) << 30,
+            total_bytes: 100 << 30,
+            free_bytes: (100 - self.percent_used.load(Ordering::SeqCst)) << 30,
         }
     }
 }

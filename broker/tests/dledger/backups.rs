@@ -35,7 +35,7 @@ async fn back_up(
     let mut source = BackupSourceStore::new(node.store.clone(), None);
     eventually("the backup has what was acknowledged", async || {
         let created = source.back_up(&to, now_ms()).await.unwrap();
-        created.saved_range.end >= end
+        created.saved_phy_offsets.end >= end
     })
     .await;
     acknowledged
@@ -118,7 +118,7 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
     let to = BackupRepository::create(at("last").to_str().unwrap()).unwrap();
     let mut source = BackupSourceStore::new(old.nodes[leader].store.clone(), None);
     let last = source.back_up(&to, now_ms()).await.unwrap();
-    assert!(last.saved_range.end >= end, "{last:?} without {end}");
+    assert!(last.saved_phy_offsets.end >= end, "{last:?} without {end}");
     old.end().await;
 
     // One member gets the later backup, one the earlier one, and one begins empty.

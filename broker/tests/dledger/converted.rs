@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use admin::{MessageKeyKind, MessageQuery};
+use admin::{MessageKeyKind, MessageKeyQuery};
 use harness::eventually;
 use protocol::message::MessageId;
 use store::{JavaDLedgerPaths, JavaDLedgerStore, RealDisk};
@@ -80,7 +80,7 @@ async fn read_queue(
         for m in messages {
             let id = MessageId {
                 host: m.store_host,
-                offset: m.physical_offset,
+                phy_offset: m.physical_offset,
             };
             found.insert(m.queue_offset, (m.properties["KEYS"].clone(), id));
         }
@@ -116,7 +116,7 @@ async fn check(cluster: &DLedgerCluster, at: usize, java: &JavaGroup, log_start:
         let words: Vec<&str> = line.split(' ').collect();
         let queue = expected.entry((words[0], words[1].parse::<i32>().unwrap()));
         let (queue, id) = (queue.or_default(), MessageId::parse(words[3]).unwrap());
-        if id.offset >= log_start {
+        if id.phy_offset >= log_start {
             queue.insert(words[2].parse::<i64>().unwrap(), (words[4].to_owned(), id));
         }
     }
@@ -134,7 +134,7 @@ async fn check(cluster: &DLedgerCluster, at: usize, java: &JavaGroup, log_start:
                 }
             }
             if let Some(key) = last {
-                let query = MessageQuery::new(topic, MessageKeyKind::Key, key, 8);
+                let query = MessageKeyQuery::new(topic, MessageKeyKind::Key, key, 8);
                 let by_key = admin.query_message(address, &query);
                 if by_key.await.unwrap().len() != 1 {
                     return Err(format!("the index lacks {key}"));
@@ -147,7 +147,7 @@ async fn check(cluster: &DLedgerCluster, at: usize, java: &JavaGroup, log_start:
         })
         .await;
         for (key, id) in expected.values() {
-            let message = admin.view_message(address, id.offset).await.unwrap();
+            let message = admin.view_message(address, id.phy_offset).await.unwrap();
             assert_eq!(&message.unwrap().properties["KEYS"], key);
         }
     }

@@ -12,7 +12,7 @@ use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
 use remoting::connection::RemotingRequestView;
 use remoting::server::{self, RemotingService, ServerConfig};
-use runtime::net::BoundListener;
+use runtime::net::UnregisteredTcpListener;
 use rustix::process::Signal;
 use tokio_util::sync::CancellationToken;
 
@@ -78,7 +78,7 @@ impl RemotingService for OldNameServer {
 #[apply(simulated_test!)]
 async fn a_name_server_of_4_x_keeps_the_new_master_when_the_old_one_stops() {
     let dir = tempfile::tempdir().unwrap();
-    let listener = BoundListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let listener = UnregisteredTcpListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
     let address = listener.local_addr().unwrap();
     let (names, stop) = (Arc::new(OldNameServer::default()), CancellationToken::new());
     let serving = server::serve(

@@ -1,7 +1,7 @@
 //! Known faults of Raft libraries, and our own guarantees, each as a named test.
 
-use broker_raft::entry::{HardState, RaftEntryLog, RaftMemberRecoveryState, RaftMembershipChange};
-use broker_raft::member::{RaftRequestError, RaftRole};
+use broker_raft::entry::{HardState, RaftEntryLog, RaftMemberDataLossState, RaftMembershipChange};
+use broker_raft::member::{RaftAdminRequestError, RaftRole};
 
 use crate::world::{SimConfig, Simulation};
 
@@ -194,13 +194,13 @@ fn an_empty_volume_rejoins_and_its_word_counts_only_once_it_has_caught_up() {
     world.for_ms(5_000);
     assert_eq!(world.leader(), None, "one of two has nothing");
     assert_eq!(
-        world.member(lost).hard_state().recovery_state,
-        RaftMemberRecoveryState::Empty
+        world.member(lost).hard_state().data_loss_state,
+        RaftMemberDataLossState::Empty
     );
     world.start(leader);
     assert!(world.until(10_000, move |w| {
         let member = w.nodes[&lost].member.as_ref().unwrap();
-        member.hard_state().recovery_state == RaftMemberRecoveryState::Recovered
+        member.hard_state().data_loss_state == RaftMemberDataLossState::Recovered
     }));
     assert_eq!(
         world.nodes[&lost].disk.borrow().base.index,
@@ -239,8 +239,8 @@ fn a_machine_that_went_down_under_async_flush_does_not_vote_until_it_has_caught_
     world.nodes[&lost].disk.borrow_mut().crash(3);
     world.start(lost);
     assert_eq!(
-        world.member(lost).hard_state().recovery_state,
-        RaftMemberRecoveryState::LostTail
+        world.member(lost).hard_state().data_loss_state,
+        RaftMemberDataLossState::LostTail
     );
     // The leader's process also stops for a while. If the third member were elected now, messages
     // would be lost.
@@ -251,8 +251,8 @@ fn a_machine_that_went_down_under_async_flush_does_not_vote_until_it_has_caught_
     world.start(leader);
     world.heal();
     assert_eq!(
-        world.member(lost).hard_state().recovery_state,
-        RaftMemberRecoveryState::Recovered
+        world.member(lost).hard_state().data_loss_state,
+        RaftMemberDataLossState::Recovered
     );
 }
 
@@ -350,7 +350,7 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
         assert!(world.member(leader).propose(add.clone()).unwrap().is_ok());
         assert_eq!(
             world.member(leader).propose(add).unwrap(),
-            Err(RaftRequestError::Busy)
+            Err(RaftAdminRequestError::Busy)
         );
         world.on(leader, |m| m.propose_pending());
         world.start(id);
@@ -398,7 +398,7 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
             .member(leader)
             .propose(RaftMembershipChange::Remove { id: leader })
             .unwrap(),
-        Err(RaftRequestError::Member(leader))
+        Err(RaftAdminRequestError::Member(leader))
     );
 }
 
@@ -416,7 +416,7 @@ fn a_removal_that_would_leave_no_quorum_is_refused_with_its_numbers() {
         .unwrap();
     assert_eq!(
         refused,
-        Err(RaftRequestError::Quorum {
+        Err(RaftAdminRequestError::Quorum {
             active: 1,
             voters: 2
         })

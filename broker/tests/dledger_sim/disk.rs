@@ -62,7 +62,7 @@ impl SimDisk {
         assert_eq!(d.index, self.appended() + 1, "a hole in the log");
         assert_eq!(
             d.phy_offset,
-            self.place(d.len.into()),
+            self.place(d.frame_len.into()),
             "a frame lies where it does not belong"
         );
         let before = self.chain(d.index - 1);
@@ -222,7 +222,7 @@ impl RaftEntryLog for SimLog {
     }
 
     fn verify(&self, e: &RaftEntryDescriptor, bytes: &[u8]) -> bool {
-        bytes.len() == e.len as usize
+        bytes.len() == e.frame_len as usize
             && bytes.len() >= HEADER
             && bytes == frame(e.index, e.term, e.phy_offset, e.kind, payload(bytes))
     }
@@ -265,7 +265,7 @@ impl RaftEntryLog for SimLog {
             index,
             term,
             phy_offset,
-            len,
+            frame_len: len,
             kind,
         };
         disk.push(d, frame(index, term, phy_offset, kind, payload));

@@ -2,7 +2,7 @@
 //! stop.
 
 use broker_raft::entry::RaftMembershipChange;
-use broker_raft::member::{LeaderIneligibility, RaftRequestError, RaftRole};
+use broker_raft::member::{LeaderIneligibility, RaftAdminRequestError, RaftRole};
 use broker_raft::message::RaftPeerMessageType;
 
 use crate::cases::{group, others};
@@ -76,7 +76,7 @@ fn a_member_without_room_is_asked_in_vain_and_leaves_the_election_to_the_others(
         world.for_ms(300);
         assert_eq!(
             world.member(leader).transfer(full),
-            Err(RaftRequestError::Unfit(full))
+            Err(RaftAdminRequestError::Unfit(full))
         );
         assert_eq!(world.member(leader).successor(), Some(third));
         world.kill(leader);
@@ -284,7 +284,7 @@ fn what_a_follower_acknowledged_before_it_lost_its_tail_does_not_count() {
         status
             .peers
             .iter()
-            .any(|m| m.id == loses && m.matched == record)
+            .any(|m| m.id == loses && m.match_index == record)
     };
     assert!(world.until(1_000, acknowledged));
     // This follower loses the message and returns without it.

@@ -7,7 +7,7 @@ use broker_raft::entry::{
     HardState, HardStateStore, Membership, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
     RaftLogCompactionPoint,
 };
-use broker_raft::gate::RaftProposalGate;
+use broker_raft::gate::RaftProposalSequencer;
 use broker_raft::member::{RaftMember, RaftRole, RaftSettings};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -76,7 +76,7 @@ impl RaftEntryLog for InMemoryLog {
             index,
             term,
             phy_offset: self.end(),
-            len: 48 + payload.len() as u32,
+            frame_len: 48 + payload.len() as u32,
             kind,
         };
         self.0.push(d);
@@ -122,8 +122,8 @@ impl HardStateStore for NullStateStore {
 fn what_the_core_costs_an_entry() {
     for batch in [1, 4, 16, 64, 256] {
         let conf = Membership::of_voters((1..=3).map(|id| (id, format!("n{id}:1"))));
-        let gates: Vec<Arc<RaftProposalGate>> = (0..3)
-            .map(|_| Arc::new(RaftProposalGate::new(u64::MAX / 2)))
+        let gates: Vec<Arc<RaftProposalSequencer>> = (0..3)
+            .map(|_| Arc::new(RaftProposalSequencer::new(u64::MAX / 2)))
             .collect();
         let mut members: Vec<RaftMember<InMemoryLog, NullStateStore>> = (1..=3)
             .map(|id| {
@@ -134,7 +134,7 @@ fn what_the_core_costs_an_entry() {
                     election_timeout: crate::ELECTION_TIMEOUT,
                     may_have_lost_entries: false,
                     now_ms: 1,
-                    seed: 7,
+                    election_timeout_seed: 7,
                 };
                 let gate = Arc::clone(&gates[id as usize - 1]);
                 RaftMember::new(settings, None, InMemoryLog::default(), NullStateStore, gate)

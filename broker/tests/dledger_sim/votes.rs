@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use broker_raft::entry::{Membership, RaftMemberRecoveryState};
-use broker_raft::gate::RaftProposalGate;
+use broker_raft::entry::{Membership, RaftMemberDataLossState};
+use broker_raft::gate::RaftProposalSequencer;
 use broker_raft::member::{RaftMember, RaftRole, RaftSettings};
 use broker_raft::message::{RaftPeerMessage, RaftPeerMessageType};
 
@@ -28,9 +28,9 @@ fn member(id: u64, of: u64, life: u64) -> InMemoryMember {
         election_timeout: crate::ELECTION_TIMEOUT,
         may_have_lost_entries: false,
         now_ms: life,
-        seed: 11,
+        election_timeout_seed: 11,
     };
-    let gate = Arc::new(RaftProposalGate::new(u64::MAX / 2));
+    let gate = Arc::new(RaftProposalSequencer::new(u64::MAX / 2));
     RaftMember::new(settings, None, InMemoryLog::default(), NullStateStore, gate).unwrap()
 }
 
@@ -84,7 +84,7 @@ impl InMemoryRaftGroup {
             }
             self.deliver(|_| true);
             let sound = |m: &InMemoryMember| {
-                m.hard_state().recovery_state == RaftMemberRecoveryState::Recovered
+                m.hard_state().data_loss_state == RaftMemberDataLossState::Recovered
             };
             let leads = |m: &InMemoryMember| m.role().role == RaftRole::Leading;
             if self.members.iter().all(sound)
@@ -150,8 +150,8 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
     }
     assert_eq!(group.at(leader).role().term, term);
     assert_eq!(
-        group.at(forgetful).hard_state().recovery_state,
-        RaftMemberRecoveryState::Recovered
+        group.at(forgetful).hard_state().data_loss_state,
+        RaftMemberDataLossState::Recovered
     );
 
     // The leader has failed. The old request for a vote arrives, and another candidate sends one,
@@ -183,13 +183,13 @@ fn an_empty_member_gives_no_vote_to_who_asked_its_earlier_life() {
     *group.at(asked) = member(asked, 3, 2);
     let mut request = RaftPeerMessage::new(RaftPeerMessageType::Vote, leader, asked);
     (request.term, request.index, request.log_term) = (9, 50, 8);
-    request.session = 1;
+    request.from_incarnation = 1;
     for (life, granted) in [(0, false), (1, false), (2, true)] {
-        request.to_session = life;
+        request.to_incarnation = life;
         group.step(request.clone());
         let response = group.messages.pop_back();
         let given = response.is_some_and(|m| {
-            m.kind == RaftPeerMessageType::VoteResponse && !m.reject && m.is_recovering
+            m.kind == RaftPeerMessageType::VoteResponse && !m.reject && m.is_sender_recovering
         });
         assert_eq!(given, granted, "asked in life {life}");
     }

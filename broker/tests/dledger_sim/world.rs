@@ -9,11 +9,12 @@ use std::sync::Arc;
 
 use broker_raft::entry::{
     HardState, Membership, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
-    RaftMemberRecoveryState, RaftMembershipChange,
+    RaftMemberDataLossState, RaftMembershipChange,
 };
-use broker_raft::gate::RaftProposalGate;
+use broker_raft::gate::RaftProposalSequencer;
 use broker_raft::member::{
-    RaftCommitWatermark, RaftMember, RaftOutput, RaftRole, RaftRoleState, RaftSettings, TICK_MS,
+    RaftCommitWatermark, RaftMember, RaftPendingActions, RaftRole, RaftRoleState, RaftSettings,
+    TICK_MS,
 };
 use broker_raft::message::{APPEND_BYTES, RaftPeerMessage};
 
@@ -198,7 +199,7 @@ struct InFlightSend {
 pub(crate) struct SimNode {
     pub(crate) disk: Rc<RefCell<SimDisk>>,
     pub(crate) member: Option<SimMember>,
-    pub(crate) gate: Arc<RaftProposalGate>,
+    pub(crate) gate: Arc<RaftProposalSequencer>,
     pub(crate) life: u64,
     /// The process is paused until then (SIGSTOP).
     paused_until: u64,
@@ -343,7 +344,7 @@ impl Simulation {
         let node = self.nodes.entry(id).or_insert_with(|| SimNode {
             disk: Rc::default(),
             member: None,
-            gate: Arc::new(RaftProposalGate::new(MAX_UNCOMMITTED)),
+            gate: Arc::new(RaftProposalSequencer::new(MAX_UNCOMMITTED)),
             life: 0,
             paused_until: 0,
             stalled_until: 0,
@@ -359,7 +360,7 @@ impl Simulation {
         assert!(node.member.is_none());
         node.disk.borrow_mut().start(sync);
         node.life += 1;
-        node.gate = Arc::new(RaftProposalGate::new(MAX_UNCOMMITTED));
+        node.gate = Arc::new(RaftProposalSequencer::new(MAX_UNCOMMITTED));
         node.checked = 0;
         node.told = RaftCommitWatermark::default();
         node.waiting.clear();
@@ -374,7 +375,7 @@ impl Simulation {
             election_timeout: crate::ELECTION_TIMEOUT,
             may_have_lost_entries: std::mem::take(&mut node.unclean),
             now_ms,
-            seed: self.plan.seed ^ node.life << 32,
+            election_timeout_seed: self.plan.seed ^ node.life << 32,
         };
         let member = RaftMember::new(
             settings,
@@ -385,7 +386,7 @@ impl Simulation {
         )
         .expect("a member starts on what a crash left");
         node.conf = member.status().membership;
-        let (life, standing) = (node.life, member.hard_state().recovery_state);
+        let (life, standing) = (node.life, member.hard_state().data_loss_state);
         node.member = Some(member);
         self.say(|_| format!("n{id} starts, {standing:?}"));
         let first = self.random.below(TICK_MS);
@@ -503,7 +504,7 @@ impl Simulation {
     /// Whether all members may vote and acknowledge. Only then may a group lose a member.
     pub(crate) fn all_sound(&self) -> bool {
         let sound =
-            |m: &SimMember| m.hard_state().recovery_state == RaftMemberRecoveryState::Recovered;
+            |m: &SimMember| m.hard_state().data_loss_state == RaftMemberDataLossState::Recovered;
         self.nodes
             .values()
             .all(|n| n.member.as_ref().is_some_and(sound))
@@ -650,7 +651,7 @@ impl Simulation {
                             let s = m.status();
                             s.last_index == last
                                 && s.commit_index == last
-                                && s.recovery_state == RaftMemberRecoveryState::Recovered
+                                && s.data_loss_state == RaftMemberDataLossState::Recovered
                                 && s.membership == status.membership
                         })
                 })
@@ -834,13 +835,13 @@ impl Simulation {
         let Some(member) = node.member.as_mut() else {
             return;
         };
-        let RaftOutput {
+        let RaftPendingActions {
             messages,
-            commit,
-            role,
+            new_commit: commit,
+            new_role: role,
             truncated_phy_offset,
-            membership,
-            is_log_reset: _,
+            new_membership: membership,
+            was_log_reset: _,
         } = member.take_output();
         assert!(
             member.unstable() <= 1,
@@ -1103,14 +1104,14 @@ impl Simulation {
             self.at(wait, SimEvent::Deliver(bytes, frames));
             return;
         }
-        let standing = node.member.as_ref().map(|m| m.hard_state().recovery_state);
+        let standing = node.member.as_ref().map(|m| m.hard_state().data_loss_state);
         self.on(to, |member| member.step(m, &frames));
         let Some(node) = self.nodes.get(&to) else {
             return;
         };
-        if standing != Some(RaftMemberRecoveryState::Recovered)
+        if standing != Some(RaftMemberDataLossState::Recovered)
             && node.member.as_ref().is_some_and(|m| {
-                m.hard_state().recovery_state == RaftMemberRecoveryState::Recovered
+                m.hard_state().data_loss_state == RaftMemberDataLossState::Recovered
             })
         {
             self.count.recovered += 1;
@@ -1166,7 +1167,7 @@ impl Simulation {
             index: stamp.index,
             term: stamp.term,
             phy_offset,
-            len,
+            frame_len: len,
             kind: RaftEntryKind::Records,
         };
         disk.push(
@@ -1190,13 +1191,13 @@ impl Simulation {
             return true;
         };
         if let Some(member) = &node.member {
-            return member.hard_state().recovery_state != RaftMemberRecoveryState::Recovered;
+            return member.hard_state().data_loss_state != RaftMemberDataLossState::Recovered;
         }
         let state = node.disk.borrow().state.clone();
         let standing = state
             .and_then(|s| HardState::decode(&s))
-            .map(|s| s.recovery_state);
-        standing != Some(RaftMemberRecoveryState::Recovered) || node.unclean
+            .map(|s| s.data_loss_state);
+        standing != Some(RaftMemberDataLossState::Recovered) || node.unclean
     }
 
     /// Whether one more voter may lose acknowledged entries. This is allowed only for a minority at
@@ -1210,7 +1211,7 @@ impl Simulation {
                 let state = n.disk.borrow().state.clone();
                 state.and_then(|s| HardState::decode(&s)).is_none_or(|s| {
                     s.conf().is_some_and(|(_, c)| *c == conf)
-                        || s.recovery_state == RaftMemberRecoveryState::Empty
+                        || s.data_loss_state == RaftMemberDataLossState::Empty
                 })
             })
         });

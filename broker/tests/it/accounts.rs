@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 
 use broker::{Broker, BrokerConfig};
-use config::key::Redacted;
+use config::key::RedactedString;
 use harness::{eventually, send_request, small_config, start_broker};
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::{ClientConfig, Credentials, RemotingClient};
@@ -53,7 +53,7 @@ async fn a_refused_request_for_statistics_does_not_count_as_zero() {
     let broker = start_broker(BrokerConfig {
         acl_enable: true,
         acl_config_path: directory.path().to_string_lossy().into_owned(),
-        inner_client_authentication_credentials: Redacted(credentials.to_owned()),
+        inner_client_authentication_credentials: RedactedString(credentials.to_owned()),
         ..small_config(&directory.path().join("store"))
     })
     .await;
@@ -80,7 +80,7 @@ async fn accounts_decide_who_may_do_what_and_can_be_changed() {
     let broker = start_broker(BrokerConfig {
         acl_enable: true,
         acl_config_path: directory.path().to_string_lossy().into_owned(),
-        inner_client_authentication_credentials: Redacted(credentials.to_owned()),
+        inner_client_authentication_credentials: RedactedString(credentials.to_owned()),
         ..small_config(&directory.path().join("store"))
     })
     .await;

@@ -5,7 +5,7 @@ use std::time::Instant;
 use harness::{TIMEOUT, TestBroker, send_request};
 use protocol::message::MessageRecordView;
 use protocol::{RemotingCommand, request_code, response_code};
-use store::TimerProgress;
+use store::TimerDeliveryProgress;
 
 use crate::admin::support::property;
 
@@ -87,7 +87,7 @@ async fn delivery_progress_is_saved_although_the_newest_delivery_is_never_on_dis
     let timer_is_saved = || {
         store::synced_timer_progress(&store::timer_dir(&root).join("synced"))
             .unwrap()
-            .and_then(|bytes| TimerProgress::decode(&bytes))
+            .and_then(|bytes| TimerDeliveryProgress::decode(&bytes))
             .is_some_and(|progress| progress.read_time_ms > 0 && progress.queue_offset > 0)
     };
     let deadline = Instant::now() + TIMEOUT;

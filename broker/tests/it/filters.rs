@@ -2,7 +2,7 @@
 
 use harness::{TIMEOUT, eventually, pull_request, send_request, small_config, start_broker};
 use protocol::body::{ConsumeType, ConsumerData, HeartbeatData, MessageModel, SubscriptionData};
-use protocol::json::JsonQueueKeyStyle;
+use protocol::json::MessageQueueJsonKeyStyle;
 use protocol::message::records;
 use protocol::{RemotingCommand, json, request_code, response_code};
 
@@ -48,7 +48,7 @@ async fn an_expression_is_refused_at_the_start_and_by_pulls_but_not_by_a_heartbe
     let check = async |expression: &str| {
         let data = String::from_utf8(json::to_vec(
             &subscription(expression),
-            JsonQueueKeyStyle::Escaped,
+            MessageQueueJsonKeyStyle::Escaped,
         ))
         .unwrap();
         let body = format!(r#"{{"clientId":"c","group":"consumers","subscriptionData":{data}}}"#);
@@ -67,7 +67,7 @@ async fn an_expression_is_refused_at_the_start_and_by_pulls_but_not_by_a_heartbe
         };
         let request = RemotingCommand::request(request_code::HEART_BEAT);
         client
-            .call(request.with_body(json::to_vec(&body, JsonQueueKeyStyle::Escaped)))
+            .call(request.with_body(json::to_vec(&body, MessageQueueJsonKeyStyle::Escaped)))
             .await
     };
     let registered = || sql(0, "", 0).with_ext("sysFlag", "0");
@@ -132,7 +132,7 @@ async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
         ..HeartbeatData::default()
     };
     let heartbeat = RemotingCommand::request(request_code::HEART_BEAT);
-    let body = json::to_vec(&body, JsonQueueKeyStyle::Escaped);
+    let body = json::to_vec(&body, MessageQueueJsonKeyStyle::Escaped);
     client.call(heartbeat.with_body(body)).await;
     let found = client.call(sql(0, "price = 7", LONG_MS)).await;
     assert_eq!((prices(&found), next(&found)), (vec!["7".to_owned()], 4));

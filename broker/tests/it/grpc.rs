@@ -504,7 +504,7 @@ async fn an_ordered_group_gets_the_messages_of_a_group_one_after_the_other() {
         )
         .await;
     assert_eq!(assigned.assignments.len(), 2);
-    rig.broker.state.leases.wait_loaded().await;
+    rig.broker.state.pop_leases.wait_loaded().await;
     let mut found = None;
     for assignment in assigned.assignments {
         let request = ReceiveMessageRequest {
@@ -542,7 +542,7 @@ async fn a_push_consumer_keeps_a_message_for_as_long_as_it_handles_it() {
         ..poll("G", "T")
     };
     let got = client.receive(request).await.unwrap();
-    let leases = &rig.broker.state.leases;
+    let leases = &rig.broker.state.pop_leases;
     let due = || {
         let consumption = leases.find("G", "T").unwrap();
         let lease_queues = consumption.lock().unwrap();
@@ -586,7 +586,7 @@ async fn after_a_restart_only_the_push_consumers_that_return_keep_their_messages
         .start()
         .await;
     let state = &rig.broker.state;
-    state.leases.wait_loaded().await;
+    state.pop_leases.wait_loaded().await;
     let client = GrpcTestClient::connect(port, "returns").await;
     let beat: HeartbeatResponse = client.call("Heartbeat", HeartbeatRequest::default()).await;
     assert_eq!(beat.status.unwrap().code, code::OK);

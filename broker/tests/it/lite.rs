@@ -257,7 +257,7 @@ async fn each_lite_topic_keeps_its_order_and_leaves_no_lease_behind() {
     );
     eventually("nothing is left", async || {
         assert!(client.gets_nothing().await);
-        state.leases.all().is_empty() && state.lite.ready_len() == 0
+        state.pop_leases.all().is_empty() && state.lite_subscriptions.ready_len() == 0
     })
     .await;
     rig.stop().await;
@@ -311,7 +311,7 @@ async fn a_message_comes_again_until_it_is_a_dead_letter_of_its_group_alone() {
     produce(&rig, &["a1"]).await;
     let later = || async {
         clock.set_forward(LEASE);
-        rig.broker.state.leases.signal().wake();
+        rig.broker.state.pop_leases.signal().wake();
     };
     for _ in 0..3 {
         let suspend = [("invisibleTime", "3600000"), ("suspend", "true")];
@@ -450,7 +450,7 @@ async fn refusals_name_the_attribute_or_the_quota() {
         assert_eq!(refused.code, code, "{refused:?}");
         assert!(refused.remark.unwrap().contains(word), "{word}");
     }
-    assert_eq!(state.lite.len(), 2);
+    assert_eq!(state.lite_subscriptions.len(), 2);
     rig.stop().await;
 }
 
@@ -499,12 +499,12 @@ async fn all_lite_topics_are_looked_at_when_the_leases_have_been_read() {
     let client = LiteClient::new(&rig, "G", "one");
     client.sync("PARTIAL_ADD", &["a"]).await;
     // As after a lease that the log has lost with a change of the master.
-    state.lite.take_ready(LiteClientKey {
+    state.lite_subscriptions.take_ready(LiteClientKey {
         parent_topic: "chat",
         group: "G",
         client_id: "one",
     });
-    state.leases.invalidate();
+    state.pop_leases.invalidate();
     assert_eq!(bodies(&client.pop().await), ["a0"]);
     rig.stop().await;
 }
@@ -530,8 +530,8 @@ async fn subscriptions_outlast_a_restart_but_not_their_client() {
     eventually("the subscriptions expire", async || {
         // The thread that has read the leases may only now give the clients their whole time.
         clock.freeze(Duration::from_hours(25));
-        rig.broker.state.leases.signal().wake();
-        rig.broker.state.lite.is_empty()
+        rig.broker.state.pop_leases.signal().wake();
+        rig.broker.state.lite_subscriptions.is_empty()
     })
     .await;
     rig.stop().await;

@@ -7,7 +7,7 @@ use broker_core::filter::MAX_TAG_EXPRESSION_BYTES;
 use harness::{RecordingClient, TestBroker, eventually, pull_request, request, send_request};
 use protocol::message::records;
 use protocol::{RemotingCommand, request_code as code, response_code};
-use store::ConfirmOffsetMode;
+use store::ConfirmOffsetAdvanceMode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -156,7 +156,9 @@ async fn administrators_are_served_when_clients_have_taken_all_they_can() {
     let taken = [
         memory.requests.charge(memory.requests.limit()),
         memory.responses.charge(memory.responses.limit()),
-        memory.reserve.charge(memory.reserve.limit() / 2),
+        memory
+            .request_overflow
+            .charge(memory.request_overflow.limit() / 2),
     ];
     let fields = [("topic", "T"), ("queueId", "0"), ("timestamp", "0")];
     let search = request(code::SEARCH_OFFSET_BY_TIMESTAMP, &fields);
@@ -344,13 +346,13 @@ async fn small_pops_that_wait_for_the_log_are_counted_and_limited() {
     }
     assert_eq!(pop(&rig.admin, "P", "1", "60000").await.len(), 1);
     let (store, pool) = (&rig.broker.state.store, responses(&rig));
-    store.set_confirm(ConfirmOffsetMode::External);
+    store.set_confirm(ConfirmOffsetAdvanceMode::External);
     store.hold_confirm();
     let _others = pool.charge(pool.limit() - 4 * BODY.len());
     let mut peer = slow_peer(&rig).await;
     let frames = pop_request("P", "T", "1", "0").to_frame().repeat(POPS);
     peer.write_all(&frames).await.unwrap();
-    let acks = &rig.broker.state.acks;
+    let acks = &rig.broker.state.pending_send_acks;
     eventually("responses wait", async || acks.waiting() >= 4).await;
     assert_eq!((acks.waiting(), pool.is_exhausted()), (4, true));
 

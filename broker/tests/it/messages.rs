@@ -151,7 +151,7 @@ async fn a_message_goes_in_and_comes_out_by_queue_by_id_and_by_key() {
         let viewed = client
             .call(
                 RemotingCommand::request(request_code::VIEW_MESSAGE_BY_ID)
-                    .with_ext("offset", id.offset.to_string()),
+                    .with_ext("offset", id.phy_offset.to_string()),
             )
             .await;
         assert_eq!(viewed.body, pulled.body);
@@ -589,7 +589,7 @@ async fn flushed_when_answered() {
         let sent = client.send("T", "", format!("{n}").as_bytes()).await;
         assert_eq!(sent.code, response_code::SUCCESS);
         let id = MessageId::parse(ext(&sent, "msgId")).unwrap();
-        assert!(broker.state.store.flushed_offset() > u64::try_from(id.offset).unwrap());
+        assert!(broker.state.store.flushed_offset() > u64::try_from(id.phy_offset).unwrap());
     }
     let sent = client
         .send("T", &properties(&[("WAIT", "false")]), b"in a hurry")
@@ -635,8 +635,8 @@ async fn many_sends_at_once() {
     offsets.sort_unstable();
     let expect: Vec<i64> = (1..=i64::try_from(CONNECTIONS * EACH).unwrap()).collect();
     assert_eq!(offsets, expect);
-    assert_eq!(broker.state.acks.waiting(), 0);
-    assert_eq!(broker.state.acks.bytes_in_flight(), 0);
+    assert_eq!(broker.state.pending_send_acks.waiting(), 0);
+    assert_eq!(broker.state.pending_send_acks.bytes_in_flight(), 0);
     broker.shutdown().await;
 }
 
@@ -1007,7 +1007,7 @@ async fn everything_works_over_ipv6_and_ipv4_clients_keep_their_form() {
         assert_eq!(id.host, broker.state.node.store_host());
         let admin = harness::admin_client_on(client.client.clone(), at.to_string());
         let found = admin
-            .view_message(&broker.state.node.address(), id.offset)
+            .view_message(&broker.state.node.address(), id.phy_offset)
             .await;
         let found = found.unwrap().unwrap();
         assert_eq!(found.born_host.ip(), from);

@@ -196,7 +196,7 @@ async fn a_popped_message_comes_again_only_if_it_is_not_acknowledged() {
         acknowledge(&rig.admin, "G", message).await;
     }
     eventually("the copies to be safe", async || {
-        rig.broker.state.leases.signal().wake();
+        rig.broker.state.pop_leases.signal().wake();
         let offsets = &rig.broker.state.metadata.offsets;
         offsets.query("G", "T", 0) == Some(3) && offsets.query("G", "T", 1) == Some(3)
     })
@@ -230,7 +230,7 @@ async fn a_popped_message_is_unread_until_it_is_acknowledged() {
     // Now it is in the retry topic of this group and topic.
     clock.set_forward(MINUTE);
     eventually("the copy to be safe", async || {
-        rig.broker.state.leases.signal().wake();
+        rig.broker.state.pop_leases.signal().wake();
         rig.broker.state.metadata.offsets.query("G", "T", 0) == Some(2)
     })
     .await;
@@ -821,7 +821,7 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
         .await;
     eventually("the retry for pulls", async || {
         leap();
-        broker.state.leases.signal().wake();
+        broker.state.pop_leases.signal().wake();
         end("%RETRY%G") == 1
     })
     .await;
@@ -841,7 +841,7 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
     while again.is_empty() {
         let poll = pop(&client, "G", "1", "500").await;
         leap();
-        broker.state.leases.signal().wake();
+        broker.state.pop_leases.signal().wake();
         again = poll;
     }
     assert_eq!((bodies(&again), again[0].times), (vec!["popped"], 1));
@@ -939,7 +939,7 @@ async fn a_group_that_is_deleted_with_its_offsets_loses_its_leases() {
                 .start()
                 .await;
         }
-        rig.broker.state.leases.wait_loaded().await;
+        rig.broker.state.pop_leases.wait_loaded().await;
         assert_eq!(rig.broker.state.metadata.offsets.query("G", "T", 0), None);
         let new = pop(&rig.admin, "G", "32", LONG).await;
         assert_eq!(bodies(&new), ["a", "b", "c"], "restart: {restart}");

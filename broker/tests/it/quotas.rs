@@ -90,7 +90,7 @@ impl QuotaFixture {
     }
 
     async fn grpc(&self, user: &str, id: &'static str) -> GrpcTestClient {
-        let port = self.broker.state.node.settings.raw.grpc_server_port;
+        let port = self.broker.state.node.settings.raw_config.grpc_server_port;
         GrpcTestClient::connect(port, id).await.signed_as(user)
     }
 

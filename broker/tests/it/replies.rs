@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use harness::{apply, eventually, name_server, simulated_test, small_config, start_broker};
 use protocol::body::{HeartbeatData, ProducerData};
-use protocol::json::{self, JsonQueueKeyStyle};
+use protocol::json::{self, MessageQueueJsonKeyStyle};
 use protocol::{RemotingCommand, request_code, response_code};
 use runtime::sync::Mutex;
 
@@ -37,7 +37,7 @@ fn heartbeat(client_id: &str) -> RemotingCommand {
         ..HeartbeatData::default()
     };
     RemotingCommand::request(request_code::HEART_BEAT)
-        .with_body(json::to_vec(&heartbeat, JsonQueueKeyStyle::Escaped))
+        .with_body(json::to_vec(&heartbeat, MessageQueueJsonKeyStyle::Escaped))
 }
 
 #[apply(simulated_test!)]

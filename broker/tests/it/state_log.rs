@@ -105,7 +105,12 @@ async fn delayed_messages_are_delivered_once_although_only_the_log_survives() {
     clock.set_forward(Duration::from_hours(2));
     let state = &second.broker.state;
     eventually("nothing waits", async || {
-        let by_level: i64 = state.schedule.waiting().iter().map(|l| l.messages).sum();
+        let by_level: i64 = state
+            .schedule
+            .waiting()
+            .iter()
+            .map(|l| l.message_count)
+            .sum();
         by_level == 0 && state.timers.undelivered() == Some(0) && end(&second.broker) >= 4
     })
     .await;
@@ -238,7 +243,7 @@ async fn assert_start_is_refused(body: &[u8], remedy: &str) {
     let file = directory.path().join("store/config/consumerOffset.json");
     let before = fs::read(&file).unwrap();
 
-    let settings = BrokerSettings::new(state.node.settings.raw.clone()).unwrap();
+    let settings = BrokerSettings::new(state.node.settings.raw_config.clone()).unwrap();
     let error = Broker::start(settings).await.unwrap_err().to_string();
     assert!(error.contains(remedy), "{error}");
     assert_eq!(fs::read(&file).unwrap(), before);
@@ -448,7 +453,7 @@ async fn a_log_that_ends_within_a_batch_of_due_messages_delivers_each_once() {
         let state = Arc::clone(&second.broker.state);
         let cut = state.store.query_consume_queue("T", 0, 2, 1).unwrap()[0].0;
         let directory = keep_only_the_log(second).await;
-        let mut copy = state.node.settings.raw.clone();
+        let mut copy = state.node.settings.raw_config.clone();
         (copy.broker_role, copy.broker_id) = (BrokerRole::Slave, 1);
         let copy = start_broker(copy).await;
         copy.state.store.truncate_to(cut.unsigned_abs()).unwrap();
@@ -457,7 +462,12 @@ async fn a_log_that_ends_within_a_batch_of_due_messages_delivers_each_once() {
         let third = start().directory(directory).start().await;
         let state = &third.broker.state;
         eventually("nothing waits", async || {
-            let by_level: i64 = state.schedule.waiting().iter().map(|l| l.messages).sum();
+            let by_level: i64 = state
+                .schedule
+                .waiting()
+                .iter()
+                .map(|l| l.message_count)
+                .sum();
             by_level == 0 && state.timers.undelivered() == Some(0) && end(&third.broker) >= MESSAGES
         })
         .await;

@@ -178,7 +178,7 @@ async fn a_slave_has_the_mapping_from_the_log() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_mappings_of_apache_are_taken_over_and_written_back() {
     let rig = TestBroker::start().await;
-    let raw = rig.broker.state.node.settings.raw.clone();
+    let raw = rig.broker.state.node.settings.raw_config.clone();
     let directory = rig.stop().await;
     let config = directory.path().join("store/config");
     let file = config.join("topicQueueMapping.json");

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use ::config::key::Redacted;
+use ::config::key::RedactedString;
 use broker::processor::{SERVED_DIRECTLY, served};
 use broker::{Broker, BrokerConfig};
 use bytes::Bytes;
@@ -192,7 +192,7 @@ impl TenantBroker {
             AccessControl::Users => {
                 (config.authentication_enabled, config.authorization_enabled) = (true, true);
                 let first = format!(r#"{{"username":"{ADMINISTRATOR}","password":"{PASSWORD}"}}"#);
-                config.init_authentication_user = Redacted(first);
+                config.init_authentication_user = RedactedString(first);
             }
         }
         let broker = start_broker(config).await;
@@ -247,13 +247,13 @@ impl TenantBroker {
         let retry = send_request(PULL_RETRIES, 0, 1, "", SECRET.as_bytes());
         owner.ok(retry).await;
         state.metadata.offsets.commit(GROUP, PULL_RETRIES, 0, 1);
-        state.leases.wait_loaded().await;
+        state.pop_leases.wait_loaded().await;
         eventually("a message", async || {
             owner.send(pop(GROUP, TOPIC, "1")).await.is_success()
         })
         .await;
         eventually("its retry is safe", async || {
-            state.leases.signal().wake();
+            state.pop_leases.signal().wake();
             state.metadata.offsets.query(GROUP, TOPIC, 0) == Some(1)
         })
         .await;
@@ -319,7 +319,7 @@ impl TenantBroker {
             &state.clients.producers.connection_of_client(CLIENT),
         );
         add("transactions", &state.half_messages.open(0, 100, 100));
-        let leases = state.leases.find(GROUP, TOPIC).and_then(|leases| {
+        let leases = state.pop_leases.find(GROUP, TOPIC).and_then(|leases| {
             let lease_queues = leases.lock()?;
             let queues = lease_queues
                 .queues

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use ::config::key::Redacted;
+use ::config::key::RedactedString;
 use admin::AdminClient;
 use backup::{BackupRepository, BackupSourceStore};
 use broker::{Broker, BrokerConfig};
@@ -21,8 +21,8 @@ pub(crate) fn secured(config: BrokerConfig) -> BrokerConfig {
     BrokerConfig {
         authentication_enabled: true,
         authorization_enabled: true,
-        init_authentication_user: Redacted(root.to_owned()),
-        inner_client_authentication_credentials: Redacted(inner.to_owned()),
+        init_authentication_user: RedactedString(root.to_owned()),
+        inner_client_authentication_credentials: RedactedString(inner.to_owned()),
         ..config
     }
 }
@@ -225,7 +225,7 @@ async fn a_promoted_slave_has_the_revocation_that_it_has_not_asked_for_yet() {
     // With other credentials the log cannot be read, and the file counts.
     for secret in ["inner", "rotated", "inner"] {
         let mut promoted = secured(config(&dir.join("slave1")));
-        promoted.inner_client_authentication_credentials = Redacted(format!(
+        promoted.inner_client_authentication_credentials = RedactedString(format!(
             r#"{{"accessKey":"brokers","secretKey":"{secret}"}}"#
         ));
         let promoted = start_broker(promoted).await;
@@ -241,7 +241,7 @@ async fn a_promoted_slave_has_the_revocation_that_it_has_not_asked_for_yet() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_in_the_log_stay_readable_while_the_password_of_the_brokers_changes() {
     let directory = tempfile::tempdir().unwrap();
-    let account = |n: u8| Redacted(format!(r#"{{"accessKey":"b{n}","secretKey":"s{n}"}}"#));
+    let account = |n: u8| RedactedString(format!(r#"{{"accessKey":"b{n}","secretKey":"s{n}"}}"#));
     let start = |own, other: Option<u8>| {
         start_broker(BrokerConfig {
             inner_client_authentication_credentials: account(own),
@@ -286,7 +286,7 @@ async fn a_backup_has_passwords_only_for_brokers_with_the_same_secret() {
     let start = |name: &str, secret: &str| {
         let account = format!(r#"{{"accessKey":"brokers","secretKey":"{secret}"}}"#);
         start_broker(BrokerConfig {
-            inner_client_authentication_credentials: Redacted(account),
+            inner_client_authentication_credentials: RedactedString(account),
             ..secured(small_config(&path(name)))
         })
     };

@@ -85,7 +85,7 @@ impl Application {
 
 fn phy_offset(sent: &RemotingCommand) -> String {
     let id = MessageId::parse(sent.ext("msgId").unwrap()).unwrap();
-    id.offset.to_string()
+    id.phy_offset.to_string()
 }
 
 async fn batch_and_light_queue(session: &mut Session) -> Result<()> {

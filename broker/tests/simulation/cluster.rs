@@ -163,7 +163,7 @@ impl Cluster {
             let has_copy = |member: ServerId| {
                 (self.servers[&member].log_ends.iter().rev())
                     .take_while(|(at_ms, _)| *at_ms >= ledger.sends[id].sent_at_ms)
-                    .any(|(_, end)| *end > stored.offset.unsigned_abs())
+                    .any(|(_, end)| *end > stored.phy_offset.unsigned_abs())
             };
             let mut servers = self.servers.iter();
             if let Some((master, _)) = servers.find(|(_, server)| server.ip == stored.host.ip()) {

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
 use broker::{BrokerConfig, BrokerSettings};
-use config::key::Redacted;
+use config::key::RedactedString;
 use fastrand::Rng;
 use namesrv::NamesrvConfig;
 
@@ -256,10 +256,10 @@ impl Topology {
             enable_multi_dispatch: true,
             authentication_enabled: self.authenticates,
             authorization_enabled: self.authenticates,
-            init_authentication_user: Redacted(format!(
+            init_authentication_user: RedactedString(format!(
                 r#"{{"username":"{USER}","password":"{PASSWORD}"}}"#
             )),
-            inner_client_authentication_credentials: Redacted(BROKER_ACCOUNT.to_owned()),
+            inner_client_authentication_credentials: RedactedString(BROKER_ACCOUNT.to_owned()),
             ..BrokerConfig::default()
         };
         let mut properties = self.replication_properties(id)

@@ -31,9 +31,9 @@ const HEDGING_DELAY: Duration = Duration::from_millis(500);
 pub(crate) struct PagedMetadataTableSpec {
     pub(crate) request_code: i32,
     pub(crate) description: &'static str,
-    pub(crate) start_field: &'static str,
-    pub(crate) page_size_field: &'static str,
-    pub(crate) total_field: &'static str,
+    pub(crate) start_index_header_key: &'static str,
+    pub(crate) page_size_header_key: &'static str,
+    pub(crate) total_rows_header_key: &'static str,
 }
 
 /// A client for administrative requests. It is cheap to clone.
@@ -242,9 +242,9 @@ impl AdminClient {
                 .version()
                 .and_then(|version| serde_json::to_string(version).ok());
             let request = RemotingCommand::request(paged.request_code)
-                .with_ext(paged.start_field, from.to_string())
+                .with_ext(paged.start_index_header_key, from.to_string())
                 .with_ext("dataVersion", version.unwrap_or_default())
-                .with_ext(paged.page_size_field, most.to_string());
+                .with_ext(paged.page_size_header_key, most.to_string());
             let response = self.call(broker, request).await?;
             let (version, rows) = rows(body(broker, &response)?);
             if Some(version) == known {
@@ -253,7 +253,7 @@ impl AdminClient {
             let next = pages.add(MetadataTablePage {
                 version,
                 rows,
-                total: total_rows(broker, &response, paged.total_field)?,
+                total_row_count: total_rows(broker, &response, paged.total_rows_header_key)?,
             });
             most = PAGE_SIZE;
             match next {

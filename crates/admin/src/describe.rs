@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures::future::{join, join_all, join3};
 use protocol::body::*;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
-use protocol::lite::LiteGroupAttributes;
+use protocol::lite::LiteConsumerGroupAttributes;
 use protocol::message::property;
 use protocol::version_name;
 use serde::Serialize;
@@ -13,7 +13,7 @@ use serde::Serialize;
 use crate::client::AdminClient;
 use crate::diagnosis::{ConsumerDiagnosisFinding, ConsumerDiagnosisInput, findings};
 use crate::error::{Result, UnresponsiveBrokers};
-use crate::lite::LiteLagSummary;
+use crate::lite::LiteTopicLagSummary;
 use crate::message::MessageExt;
 use crate::produce::now_ms;
 use crate::progress::QueueProgressRow;
@@ -29,19 +29,19 @@ const SAMPLED_MESSAGES: i32 = 32;
 
 /// What the masters report about a group. Maps are by broker name.
 #[derive(Debug, Default)]
-pub struct ConsumerGroupSnapshot {
+pub struct ConsumerGroupBrokerReports {
     /// The addresses of all masters.
-    pub masters: BTreeMap<String, String>,
+    pub master_address_by_broker: BTreeMap<String, String>,
     /// The progress in all queues.
-    pub queues: Vec<QueueProgressRow>,
+    pub queue_progress: Vec<QueueProgressRow>,
     /// The statistics of each broker that has responded, for the lag in lite topics.
     pub stats: Vec<ConsumeStats>,
     /// The group's settings, where it exists.
-    pub configs: BTreeMap<String, SubscriptionGroupConfig>,
+    pub config_by_broker: BTreeMap<String, SubscriptionGroupConfig>,
     /// The members on each broker that has responded.
-    pub connections: BTreeMap<String, Option<ConsumerConnection>>,
+    pub connections_by_broker: BTreeMap<String, Option<ConsumerConnection>>,
     /// Brokers that have not reported the progress.
-    pub missing: UnresponsiveBrokers,
+    pub unresponsive_brokers: UnresponsiveBrokers,
 }
 
 /// A consumer group as the console and the command line show it.
@@ -51,7 +51,7 @@ pub struct ConsumerGroupDescription {
     /// Why the group does not consume, or not everything.
     pub findings: Vec<ConsumerDiagnosisFinding>,
     /// `None` if no broker has responded.
-    pub members: Option<Vec<ConsumerRow>>,
+    pub members: Option<Vec<ConnectedConsumerRow>>,
     /// Some members do not report which queues they read.
     pub reports_missing: bool,
     /// Some members report failures. Only a second sample shows whether these block a queue.
@@ -66,7 +66,7 @@ pub struct ConsumerGroupDescription {
     /// The progress in all queues.
     pub queues: Vec<QueueProgressRow>,
     /// `None` unless it is a group of lite consumers.
-    pub lite: Option<LiteLagSummary>,
+    pub lite: Option<LiteTopicLagSummary>,
     /// The settings on the first broker.
     pub settings: Option<SubscriptionGroupConfig>,
     /// Brokers whose queues are missing.
@@ -77,7 +77,7 @@ pub struct ConsumerGroupDescription {
 /// A connected consumer.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct ConsumerRow {
+pub struct ConnectedConsumerRow {
     /// The id that the client has chosen.
     pub client_id: String,
     /// The address from which it is connected.
@@ -90,7 +90,7 @@ pub struct ConsumerRow {
     pub queues: Option<usize>,
 }
 
-impl ConsumerGroupSnapshot {
+impl ConsumerGroupBrokerReports {
     /// Completes the snapshot and diagnoses the group; `None` if no broker has it. Both functions
     /// get the address of a broker, and the first one a client id. They may use a cache.
     pub async fn describe<R, T>(
@@ -102,13 +102,16 @@ impl ConsumerGroupSnapshot {
         R: Future<Output = Option<ConsumerRunningInfo>>,
         T: Future<Output = Option<Vec<String>>>,
     {
-        if self.configs.is_empty() && self.queues.is_empty() && self.missing.silent.is_empty() {
+        if self.config_by_broker.is_empty()
+            && self.queue_progress.is_empty()
+            && self.unresponsive_brokers.silent.is_empty()
+        {
             return None;
         }
-        self.queues.sort_by(|a, b| a.queue.cmp(&b.queue));
+        self.queue_progress.sort_by(|a, b| a.queue.cmp(&b.queue));
         let (mut clients, mut subscriptions) = (BTreeMap::new(), BTreeMap::new());
-        for (broker, address) in &self.masters {
-            if let Some(Some(connection)) = self.connections.get(broker) {
+        for (broker, address) in &self.master_address_by_broker {
+            if let Some(Some(connection)) = self.connections_by_broker.get(broker) {
                 subscriptions.extend(connection.subscription_table.clone());
                 for client in &connection.connection_set {
                     clients
@@ -135,7 +138,7 @@ impl ConsumerGroupSnapshot {
         let members = clients
             .values()
             .zip(&reports)
-            .map(|((_, client), report)| ConsumerRow {
+            .map(|((_, client), report)| ConnectedConsumerRow {
                 client_id: client.client_id.clone(),
                 address: client.client_addr.clone(),
                 language: client.language.name().to_owned(),
@@ -144,30 +147,31 @@ impl ConsumerGroupSnapshot {
             })
             .collect();
         let reports: BTreeMap<_, _> = clients.into_keys().cloned().zip(reports).collect();
-        for row in &mut self.queues {
+        for row in &mut self.queue_progress {
             row.member = reports.iter().find_map(|(client, report)| {
                 let reads = report.as_ref()?.mq_table.contains_key(&row.queue);
                 reads.then(|| client.clone())
             });
         }
-        let settings = self.configs.values().next().cloned();
-        let mut configs = self.configs.values();
-        let bound = configs.find_map(|config| LiteGroupAttributes::of(&config.attributes));
-        let lite = bound.and_then(|bound| LiteLagSummary::of(bound.parent_topic, &self.stats));
-        self.configs.retain(|_, config| !config.consume_enable);
-        let first = self.connections.values().flatten().next();
-        let responded = !self.connections.is_empty();
+        let settings = self.config_by_broker.values().next().cloned();
+        let mut configs = self.config_by_broker.values();
+        let bound = configs.find_map(|config| LiteConsumerGroupAttributes::of(&config.attributes));
+        let lite = bound.and_then(|bound| LiteTopicLagSummary::of(bound.parent_topic, &self.stats));
+        self.config_by_broker
+            .retain(|_, config| !config.consume_enable);
+        let first = self.connections_by_broker.values().flatten().next();
+        let responded = !self.connections_by_broker.is_empty();
         let tags = tags.into_iter().map(Option::unwrap_or_default);
         Some(ConsumerGroupDescription {
             findings: findings(&ConsumerDiagnosisInput {
                 now_ms: now_ms(),
                 model: first.map(|connection| connection.message_model),
-                members: responded.then_some(&reports),
-                consume_disabled_brokers: &Vec::from_iter(self.configs.into_keys()),
-                unresponsive_brokers: &self.missing.unreachable(),
-                queues: &self.queues,
+                running_info_by_client: responded.then_some(&reports),
+                consume_disabled_brokers: &Vec::from_iter(self.config_by_broker.into_keys()),
+                unresponsive_brokers: &self.unresponsive_brokers.unreachable(),
+                queues: &self.queue_progress,
                 subscriptions: &subscriptions,
-                newest_tags: &topics.into_iter().zip(tags).collect(),
+                newest_tags_by_topic: &topics.into_iter().zip(tags).collect(),
             }),
             members: responded.then_some(members),
             reports_missing: reports.values().any(Option::is_none),
@@ -179,10 +183,10 @@ impl ConsumerGroupSnapshot {
             model: first.map(|connection| connection.message_model.to_string()),
             consume_type: first.map(|connection| connection.consume_type.to_string()),
             subscriptions,
-            queues: self.queues,
+            queues: self.queue_progress,
             lite,
             settings,
-            missing: self.missing,
+            missing: self.unresponsive_brokers,
         })
     }
 
@@ -192,11 +196,11 @@ impl ConsumerGroupSnapshot {
             return None;
         }
         let row = self
-            .queues
+            .queue_progress
             .iter()
             .filter(|row| row.queue.topic == wanted.topic)
             .max_by_key(|row| row.broker_offset)?;
-        let address = self.masters.get(&row.queue.broker_name)?;
+        let address = self.master_address_by_broker.get(&row.queue.broker_name)?;
         Some((address.clone(), row.queue.clone()))
     }
 }
@@ -209,11 +213,11 @@ impl AdminClient {
         group: &str,
         before: &[QueueProgressRow],
     ) -> Result<Option<ConsumerGroupDescription>> {
-        let mut snapshot = ConsumerGroupSnapshot {
-            masters: self.masters(None).await?,
-            ..ConsumerGroupSnapshot::default()
+        let mut snapshot = ConsumerGroupBrokerReports {
+            master_address_by_broker: self.masters(None).await?,
+            ..ConsumerGroupBrokerReports::default()
         };
-        let requests = snapshot.masters.values().map(|address| {
+        let requests = snapshot.master_address_by_broker.values().map(|address| {
             join3(
                 self.consume_progress(address, group),
                 self.consumer_connection(address, group),
@@ -221,22 +225,28 @@ impl AdminClient {
             )
         });
         let responses = join_all(requests).await;
-        for (broker, (progress, members, config)) in snapshot.masters.keys().zip(responses) {
+        for (broker, (progress, members, config)) in
+            snapshot.master_address_by_broker.keys().zip(responses)
+        {
             match progress {
                 Ok(progress) => {
-                    snapshot.queues.extend(progress.rows(|queue| {
+                    snapshot.queue_progress.extend(progress.rows(|queue| {
                         let row = before.iter().find(|row| row.queue == *queue)?;
                         Some(row.consumer_offset)
                     }));
                     snapshot.stats.push(progress.stats);
                 }
-                Err(error) => snapshot.missing.add(broker, error.code().is_some()),
+                Err(error) => snapshot
+                    .unresponsive_brokers
+                    .add(broker, error.code().is_some()),
             }
             if let Ok(members) = members {
-                snapshot.connections.insert(broker.clone(), members);
+                snapshot
+                    .connections_by_broker
+                    .insert(broker.clone(), members);
             }
             if let Ok(Some(config)) = config {
-                snapshot.configs.insert(broker.clone(), config);
+                snapshot.config_by_broker.insert(broker.clone(), config);
             }
         }
         let description = snapshot.describe(

@@ -75,7 +75,7 @@ pub(crate) struct ConsumerDiagnosisInput<'a> {
     pub(crate) model: Option<MessageModel>,
     /// Connected clients, with their own reports; `None` if a client gives none, as those that
     /// speak gRPC. `None` as a whole if no broker has answered.
-    pub(crate) members: Option<&'a BTreeMap<String, Option<ConsumerRunningInfo>>>,
+    pub(crate) running_info_by_client: Option<&'a BTreeMap<String, Option<ConsumerRunningInfo>>>,
     /// Brokers on which the group must not consume.
     pub(crate) consume_disabled_brokers: &'a [String],
     /// Brokers that have not answered.
@@ -83,7 +83,7 @@ pub(crate) struct ConsumerDiagnosisInput<'a> {
     pub(crate) queues: &'a [QueueProgressRow],
     pub(crate) subscriptions: &'a [SubscriptionData],
     /// The tags of some of the newest messages, by topic.
-    pub(crate) newest_tags: &'a BTreeMap<String, Vec<String>>,
+    pub(crate) newest_tags_by_topic: &'a BTreeMap<String, Vec<String>>,
 }
 
 fn finding<const N: usize>(
@@ -126,7 +126,7 @@ pub(crate) fn findings(evidence: &ConsumerDiagnosisInput<'_>) -> Vec<ConsumerDia
         let brokers = list(evidence.unresponsive_brokers.iter().cloned());
         found.push(finding("brokerSilent", Problem, SILENT, [brokers]));
     }
-    let Some(members) = evidence.members else {
+    let Some(members) = evidence.running_info_by_client else {
         return found;
     };
     if members.is_empty() {
@@ -141,7 +141,7 @@ pub(crate) fn findings(evidence: &ConsumerDiagnosisInput<'_>) -> Vec<ConsumerDia
     }
     for subscription in evidence.subscriptions {
         let wanted = &subscription.tags_set;
-        let newest = evidence.newest_tags.get(&subscription.topic);
+        let newest = evidence.newest_tags_by_topic.get(&subscription.topic);
         if let Some(newest) = newest.filter(|newest| !newest.is_empty())
             && subscription.expression_type == "TAG"
             && !wanted.is_empty()
@@ -382,12 +382,12 @@ mod tests {
         let evidence = ConsumerDiagnosisInput {
             now_ms: NOW,
             model: Some(MessageModel::Clustering),
-            members: Some(&members),
+            running_info_by_client: Some(&members),
             consume_disabled_brokers: &[],
             unresponsive_brokers: &[],
             queues,
             subscriptions: &[],
-            newest_tags: &BTreeMap::new(),
+            newest_tags_by_topic: &BTreeMap::new(),
         };
         findings(&evidence)
             .iter()
@@ -419,12 +419,12 @@ mod tests {
         let evidence = ConsumerDiagnosisInput {
             now_ms: NOW,
             model: None,
-            members: None,
+            running_info_by_client: None,
             consume_disabled_brokers: &[],
             unresponsive_brokers: &["broker-1".to_owned()],
             queues: &[],
             subscriptions: &[],
-            newest_tags: &BTreeMap::new(),
+            newest_tags_by_topic: &BTreeMap::new(),
         };
         let found = findings(&evidence);
         assert_eq!((found.len(), found[0].reason), (1, "brokerSilent"));
@@ -493,12 +493,12 @@ mod tests {
             let evidence = ConsumerDiagnosisInput {
                 now_ms: NOW,
                 model: None,
-                members: Some(&BTreeMap::from([("c".to_owned(), None)])),
+                running_info_by_client: Some(&BTreeMap::from([("c".to_owned(), None)])),
                 consume_disabled_brokers: &[],
                 unresponsive_brokers: &[],
                 queues: &[],
                 subscriptions: &[subscription],
-                newest_tags: &BTreeMap::from([(
+                newest_tags_by_topic: &BTreeMap::from([(
                     "T".to_owned(),
                     vec!["A".to_owned(), String::new()],
                 )]),

@@ -12,9 +12,9 @@ use crate::error::Result;
 const GROUPS: PagedMetadataTableSpec = PagedMetadataTableSpec {
     request_code: request_code::GET_ALL_SUBSCRIPTIONGROUP_CONFIG,
     description: "the consumer groups",
-    start_field: "groupSeq",
-    page_size_field: "maxGroupNum",
-    total_field: "totalGroupNum",
+    start_index_header_key: "groupSeq",
+    page_size_header_key: "maxGroupNum",
+    total_rows_header_key: "totalGroupNum",
 };
 
 impl AdminClient {

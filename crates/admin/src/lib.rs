@@ -11,7 +11,7 @@
 //! let admin = AdminClient::new(RemotingClient::new(ClientConfig::default()), "localhost:9876");
 //! let masters: Vec<String> = admin.masters(None).await?.into_values().collect();
 //! let topic = TopicConfig::new("orders", 8, PERM_READ | PERM_WRITE);
-//! admin.apply_topic(&masters, &topic, None, OrderConfUpdate::Replace).await.into_result()?;
+//! admin.apply_topic(&masters, &topic, None, OrderConfUpdateMode::Replace).await.into_result()?;
 //! # Ok(())
 //! # }
 //! ```
@@ -44,11 +44,13 @@ mod users;
 
 pub use self::broker::ReportedServerConfig;
 pub use self::client::AdminClient;
-pub use self::describe::{ConsumerGroupDescription, ConsumerGroupSnapshot, ConsumerRow};
+pub use self::describe::{
+    ConnectedConsumerRow, ConsumerGroupBrokerReports, ConsumerGroupDescription,
+};
 pub use self::diagnosis::{ConsumerDiagnosisFinding, ConsumerDiagnosisSeverity, DIAGNOSIS_TEXTS};
 pub use self::error::{AdminError, Result, UnresponsiveBrokers};
-pub use self::lite::{LiteLagSummary, merge_lite_lag};
-pub use self::message::{MAX_CONTENT, MessageExt, MessageKeyKind, MessageQuery, track_type};
+pub use self::lite::{LiteTopicLagSummary, merge_lite_lag};
+pub use self::message::{MAX_CONTENT, MessageExt, MessageKeyKind, MessageKeyQuery, track_type};
 pub use self::names::*;
 pub use self::offset::{OffsetResetPreviewRow, OffsetResetTarget, QueueOffsetResetResult};
 pub use self::produce::{SendResult, publish_queues, send_to, unique_id};
@@ -56,8 +58,11 @@ pub use self::progress::{BrokerConsumeProgress, ConsumerGroupSummary, QueueProgr
 pub use self::roles::{ReplicaRoleInfo, apply_dledger_status, combine};
 pub use self::runtime_info::{BrokerRuntimeInfo, DailyMessageCounts};
 pub use self::search::{
-    MessageSearch, MessageSearchCriteria, MessageSearchResults, SearchEndReason, SearchLimits,
+    MessageSearch, MessageSearchCriteria, MessageSearchEndReason, MessageSearchLimits,
+    MessageSearchResults,
 };
-pub use self::topic::{OrderConfUpdate, TopicChangeReport, attribute_changes, attribute_patch};
-pub use self::topic_patch::{BrokerTopicConfigDiff, TopicPatch};
-pub use self::users::SignInOutcome;
+pub use self::topic::{
+    OrderConfUpdateMode, TopicChangeResultsByServer, attribute_changes, attribute_patch,
+};
+pub use self::topic_patch::{BrokerTopicConfigDiff, TopicConfigPatch};
+pub use self::users::CredentialCheckOutcome;

@@ -16,7 +16,7 @@ use crate::error::{AdminError, Result};
 /// What a group has not acknowledged in its lite topics, on all brokers that have responded.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct LiteLagSummary {
+pub struct LiteTopicLagSummary {
     /// The topic to which the group is bound.
     pub parent_topic: String,
     /// The number of these messages.
@@ -27,7 +27,7 @@ pub struct LiteLagSummary {
     pub lag_count_top_k: Vec<LiteLagInfo>,
 }
 
-impl LiteLagSummary {
+impl LiteTopicLagSummary {
     /// `None` unless a broker reports such a lag, which Apache's brokers never do.
     pub(crate) fn of(parent: &str, brokers: &[ConsumeStats]) -> Option<Self> {
         let rows = brokers.iter().flat_map(|stats| &stats.lite_lag_top_k);

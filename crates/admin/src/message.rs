@@ -102,7 +102,7 @@ impl From<&MessageRecordView<'_>> for MessageExt {
     }
 }
 
-/// The property in which a [`MessageQuery`] looks for its key.
+/// The property in which a [`MessageKeyQuery`] looks for its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageKeyKind {
     /// One of `KEYS`.
@@ -115,11 +115,11 @@ pub enum MessageKeyKind {
 
 /// A search for the messages of a topic by key.
 #[derive(Clone, Copy, Debug)]
-pub struct MessageQuery<'a> {
+pub struct MessageKeyQuery<'a> {
     /// Full topic name.
     pub topic: &'a str,
     /// What `key` is.
-    pub kind: MessageKeyKind,
+    pub key_kind: MessageKeyKind,
     /// The value to look for.
     pub key: &'a str,
     /// Most messages to return.
@@ -127,19 +127,19 @@ pub struct MessageQuery<'a> {
     /// Earliest and latest store time, in milliseconds.
     pub store_time_range_ms: (i64, i64),
     /// The index key of the oldest message of the previous page.
-    pub last_key: Option<&'a str>,
+    pub previous_page_last_key: Option<&'a str>,
 }
 
-impl<'a> MessageQuery<'a> {
+impl<'a> MessageKeyQuery<'a> {
     /// The first page, of any time.
     pub fn new(topic: &'a str, kind: MessageKeyKind, key: &'a str, max_count: i32) -> Self {
         Self {
             topic,
-            kind,
+            key_kind: kind,
             key,
             max_count,
             store_time_range_ms: (0, i64::MAX),
-            last_key: None,
+            previous_page_last_key: None,
         }
     }
 }
@@ -242,10 +242,13 @@ impl AdminClient {
     pub async fn query_message(
         &self,
         broker: &str,
-        query: &MessageQuery<'_>,
+        query: &MessageKeyQuery<'_>,
     ) -> Result<Vec<MessageExt>> {
-        let MessageQuery {
-            topic, key, kind, ..
+        let MessageKeyQuery {
+            topic,
+            key,
+            key_kind: kind,
+            ..
         } = *query;
         let header = QueryMessageRequestHeader {
             topic: topic.to_owned(),
@@ -255,7 +258,7 @@ impl AdminClient {
             end_timestamp: query.store_time_range_ms.1,
             unique_key_query: Some(kind == MessageKeyKind::UniqueKey),
             index_type: (kind == MessageKeyKind::Tag).then(|| "T".to_owned()),
-            last_key: query.last_key.map(str::to_owned),
+            last_key: query.previous_page_last_key.map(str::to_owned),
         };
         let response = self
             .invoke(broker, request(request_code::QUERY_MESSAGE, &header))

@@ -62,9 +62,9 @@ pub struct QueueOffsetResetResult {
     /// Topic, broker and number of the queue.
     pub queue: MessageQueue,
     /// The group's offset now.
-    pub offset: i64,
+    pub new_consumer_offset: i64,
     /// If the broker left the reset to this client: the offsets before, and that of the target.
-    pub offline_reset: Option<(OffsetWrapper, i64)>,
+    pub offline_old_and_target_offsets: Option<(OffsetWrapper, i64)>,
 }
 
 impl AdminClient {
@@ -110,8 +110,8 @@ impl AdminClient {
         };
         let by_broker = |(queue, offset)| QueueOffsetResetResult {
             queue,
-            offset,
-            offline_reset: None,
+            new_consumer_offset: offset,
+            offline_old_and_target_offsets: None,
         };
         let mut outcomes = BTreeMap::new();
         for (name, address) in route_brokers(route) {
@@ -164,8 +164,8 @@ impl AdminClient {
             }
             done.push(QueueOffsetResetResult {
                 queue,
-                offset,
-                offline_reset: Some((before, wanted)),
+                new_consumer_offset: offset,
+                offline_old_and_target_offsets: Some((before, wanted)),
             });
         }
         Ok(done)

@@ -13,7 +13,7 @@ pub(super) struct MetadataTablePage<T> {
     pub(super) rows: BTreeMap<String, T>,
     /// Number of rows of the whole table; `None` if the broker has no paging, so that this page is
     /// the whole table.
-    pub(super) total: Option<usize>,
+    pub(super) total_row_count: Option<usize>,
 }
 
 /// The pages that were read so far.
@@ -22,7 +22,7 @@ pub(super) struct MetadataPageAssembler<T> {
     version: Option<DataVersion>,
     rows: BTreeMap<String, T>,
     /// How often the table has changed during reading.
-    restarts: u32,
+    restart_count: u32,
 }
 
 /// The next step after a page.
@@ -44,7 +44,7 @@ impl<T> Default for MetadataPageAssembler<T> {
         Self {
             version: None,
             rows: BTreeMap::new(),
-            restarts: 0,
+            restart_count: 0,
         }
     }
 }
@@ -57,14 +57,14 @@ impl<T> MetadataPageAssembler<T> {
 
     /// Adds a page.
     pub(super) fn add(&mut self, page: MetadataTablePage<T>) -> MetadataPagingStep {
-        let whole = page.total.is_none();
+        let whole = page.total_row_count.is_none();
         let none_left = page.rows.is_empty();
         if self.version.is_some_and(|version| version != page.version) {
             self.version = None;
             self.rows.clear();
-            self.restarts += 1;
+            self.restart_count += 1;
             if !whole {
-                return if self.restarts > MAX_RESTARTS {
+                return if self.restart_count > MAX_RESTARTS {
                     MetadataPagingStep::GiveUp
                 } else {
                     MetadataPagingStep::From(0)
@@ -73,7 +73,12 @@ impl<T> MetadataPageAssembler<T> {
         }
         self.version = Some(page.version);
         self.rows.extend(page.rows);
-        if whole || none_left || page.total.is_some_and(|total| self.rows.len() >= total) {
+        if whole
+            || none_left
+            || page
+                .total_row_count
+                .is_some_and(|total| self.rows.len() >= total)
+        {
             return MetadataPagingStep::Done;
         }
         MetadataPagingStep::From(self.rows.len())
@@ -96,7 +101,7 @@ mod tests {
                 ..DataVersion::default()
             },
             rows: names.iter().map(|n| (n.to_string(), ())).collect(),
-            total,
+            total_row_count: total,
         }
     }
 

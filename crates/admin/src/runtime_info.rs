@@ -13,7 +13,7 @@ pub struct BrokerRuntimeInfo {
     /// Why the broker is not ready. Only our brokers report it.
     pub not_ready_reason: Option<String>,
     /// Whether the broker is a master or acts as one.
-    pub active: Option<bool>,
+    pub is_acting_as_master: Option<bool>,
     /// When the broker started, in milliseconds.
     pub boot_timestamp: Option<i64>,
     /// Stored messages per second, over the last ten seconds.
@@ -33,7 +33,7 @@ pub struct BrokerRuntimeInfo {
     /// Delivered messages.
     pub get_counts: DailyMessageCounts,
     /// The whole response, for tools that print it.
-    pub raw: BTreeMap<String, String>,
+    pub raw_table: BTreeMap<String, String>,
 }
 
 /// Numbers of messages by day. They begin at 0 when the broker starts.
@@ -76,7 +76,7 @@ impl From<BTreeMap<String, String>> for BrokerRuntimeInfo {
             version_desc: text("brokerVersionDesc"),
             rocket_cluster_version: text("rocketClusterVersion"),
             not_ready_reason: text("notReady"),
-            active: parse(&raw, "brokerActive"),
+            is_acting_as_master: parse(&raw, "brokerActive"),
             boot_timestamp: parse(&raw, "bootTimestamp"),
             put_tps: parse(&raw, "putTps"),
             get_tps: parse(&raw, "getTransferredTps"),
@@ -86,7 +86,7 @@ impl From<BTreeMap<String, String>> for BrokerRuntimeInfo {
             earliest_message_timestamp: parse(&raw, "earliestMessageTimeStamp"),
             put_counts: counts("Put"),
             get_counts: counts("Get"),
-            raw,
+            raw_table: raw,
         }
     }
 }

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::client::AdminClient;
 use crate::error::{AdminError, Result, UnresponsiveBrokers};
-use crate::message::{MAX_CONTENT, MessageExt, MessageKeyKind, MessageQuery};
+use crate::message::{MAX_CONTENT, MessageExt, MessageKeyKind, MessageKeyQuery};
 use crate::names::{route_brokers, route_queues, select_broker_addr};
 
 /// Time between two reports of how far a search is.
@@ -24,7 +24,7 @@ const FIRST_READ: i64 = 512;
 
 /// When a search stops early.
 #[derive(Clone, Copy, Debug)]
-pub struct SearchLimits {
+pub struct MessageSearchLimits {
     /// Matching messages.
     pub max_matches: usize,
     /// Messages that are read.
@@ -36,17 +36,17 @@ pub struct SearchLimits {
 /// Why a search has ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub enum SearchEndReason {
+pub enum MessageSearchEndReason {
     /// There are no more messages.
     #[default]
     Complete,
     /// There are no more on the brokers that respond.
     Silent,
-    /// [`SearchLimits::max_matches`] is reached.
+    /// [`MessageSearchLimits::max_matches`] is reached.
     Full,
-    /// [`SearchLimits::max_scanned`] is reached.
+    /// [`MessageSearchLimits::max_scanned`] is reached.
     Limit,
-    /// [`SearchLimits::timeout`] is over.
+    /// [`MessageSearchLimits::timeout`] is over.
     Time,
     /// The index has returned as many as were requested.
     Most,
@@ -58,13 +58,13 @@ pub struct MessageSearchCriteria {
     /// The tag of the messages; empty for any.
     pub tag: String,
     /// A part of the body, or a property as `name=value`.
-    pub text: String,
+    pub body_or_property_text: String,
     /// The first millisecond that counts.
     pub from_ms: i64,
     /// The last millisecond that counts.
     pub to_ms: i64,
     /// Messages of that last millisecond that an earlier part of the search has read.
-    pub skip_at_to_ms: usize,
+    pub already_read_count_at_to_ms: usize,
 }
 
 impl MessageSearchCriteria {
@@ -73,16 +73,16 @@ impl MessageSearchCriteria {
         if !self.tag.is_empty() && get(property::TAGS) != Some(&self.tag) {
             return false;
         }
-        if self.text.is_empty() {
+        if self.body_or_property_text.is_empty() {
             return true;
         }
-        if let Some((name, value)) = self.text.split_once('=')
+        if let Some((name, value)) = self.body_or_property_text.split_once('=')
             && get(name) == Some(value)
         {
             return true;
         }
         let content = message.content(MAX_CONTENT).unwrap_or_default();
-        let text = self.text.as_bytes();
+        let text = self.body_or_property_text.as_bytes();
         content.windows(text.len()).any(|part| part == text)
     }
 }
@@ -96,7 +96,7 @@ pub struct MessageSearchResults<T> {
     /// Messages that were read.
     pub read: usize,
     /// Why the search ended.
-    pub end: SearchEndReason,
+    pub end: MessageSearchEndReason,
     /// Where the search goes on: the last millisecond that counts, and messages of it to skip.
     pub next: Option<(i64, usize)>,
     /// Brokers whose messages may be missing.
@@ -106,7 +106,7 @@ pub struct MessageSearchResults<T> {
 
 /// Reads one queue from its end to its beginning.
 struct ReverseQueueCursor {
-    address: String,
+    broker_address: String,
     queue: MessageQueue,
     min_offset: i64,
     /// The offset after the next message that is not read yet.
@@ -137,7 +137,7 @@ impl ReverseQueueCursor {
             to => admin.search_offset(address, topic, id, to + 1).await?,
         };
         let mut cursor = Self {
-            address: address.to_owned(),
+            broker_address: address.to_owned(),
             queue: queue.clone(),
             min_offset,
             unread_end_offset,
@@ -157,7 +157,7 @@ impl ReverseQueueCursor {
                 let most = i32::try_from(self.unread_end_offset - at).unwrap_or(i32::MAX);
                 let (found, head) = admin
                     .pull(
-                        &self.address,
+                        &self.broker_address,
                         &self.queue.topic,
                         self.queue.queue_id,
                         at,
@@ -188,12 +188,12 @@ impl ReverseQueueCursor {
 /// A search for the newest messages of a topic. Whoever drops it, ends it: nothing more is read.
 pub struct MessageSearch<T> {
     criteria: MessageSearchCriteria,
-    limits: SearchLimits,
+    limits: MessageSearchLimits,
     to_row: fn(&str, &MessageExt) -> T,
     started_at: Instant,
     cursors: Vec<ReverseQueueCursor>,
     /// When the message was stored that was read last, and how many of this millisecond were read.
-    last_timestamp_and_count: (i64, usize),
+    last_store_ms_and_read_count: (i64, usize),
     /// The results so far.
     pub results: MessageSearchResults<T>,
 }
@@ -206,7 +206,7 @@ impl<T: Default> MessageSearch<T> {
         route: &TopicRouteData,
         topic: &str,
         criteria: MessageSearchCriteria,
-        limits: SearchLimits,
+        limits: MessageSearchLimits,
         row: fn(&str, &MessageExt) -> T,
     ) -> Self {
         // Queues that consumers no longer read may still have messages.
@@ -227,7 +227,7 @@ impl<T: Default> MessageSearch<T> {
             }
         }
         Self {
-            last_timestamp_and_count: (criteria.to_ms, 0),
+            last_store_ms_and_read_count: (criteria.to_ms, 0),
             criteria,
             limits,
             to_row: row,
@@ -244,10 +244,12 @@ impl<T: Default> MessageSearch<T> {
             if let Some(end) = self.step(admin).await {
                 let found = &mut self.results;
                 let all_answered = found.missing.silent.is_empty();
-                found.next =
-                    (end != SearchEndReason::Complete).then_some(self.last_timestamp_and_count);
+                found.next = (end != MessageSearchEndReason::Complete)
+                    .then_some(self.last_store_ms_and_read_count);
                 found.end = match end {
-                    SearchEndReason::Complete if !all_answered => SearchEndReason::Silent,
+                    MessageSearchEndReason::Complete if !all_answered => {
+                        MessageSearchEndReason::Silent
+                    }
                     end => end,
                 };
                 found.missing.sort_and_dedup();
@@ -266,22 +268,22 @@ impl<T: Default> MessageSearch<T> {
     }
 
     /// Looks at one message. Returns why the search ends, if it does.
-    async fn step(&mut self, admin: &AdminClient) -> Option<SearchEndReason> {
+    async fn step(&mut self, admin: &AdminClient) -> Option<MessageSearchEndReason> {
         let newest = self
             .cursors
             .iter_mut()
             .max_by(|a, b| a.rank().cmp(&b.rank()));
         let Some(cursor) = newest.filter(|cursor| !cursor.buffered.is_empty()) else {
-            return Some(SearchEndReason::Complete);
+            return Some(MessageSearchEndReason::Complete);
         };
         if self.results.messages.len() >= self.limits.max_matches {
-            return Some(SearchEndReason::Full);
+            return Some(MessageSearchEndReason::Full);
         }
         if self.results.read >= self.limits.max_scanned {
-            return Some(SearchEndReason::Limit);
+            return Some(MessageSearchEndReason::Limit);
         }
         if self.started_at.elapsed() >= self.limits.timeout {
-            return Some(SearchEndReason::Time);
+            return Some(MessageSearchEndReason::Time);
         }
         let message = cursor.buffered.pop()?;
         if cursor.buffered.is_empty()
@@ -291,12 +293,12 @@ impl<T: Default> MessageSearch<T> {
             missing.add(&cursor.queue.broker_name, error.code().is_some());
             cursor.unread_end_offset = cursor.min_offset;
         }
-        if message.store_timestamp != self.last_timestamp_and_count.0 {
-            self.last_timestamp_and_count = (message.store_timestamp, 0);
+        if message.store_timestamp != self.last_store_ms_and_read_count.0 {
+            self.last_store_ms_and_read_count = (message.store_timestamp, 0);
         }
-        self.last_timestamp_and_count.1 += 1;
-        if self.last_timestamp_and_count.0 == self.criteria.to_ms
-            && self.last_timestamp_and_count.1 <= self.criteria.skip_at_to_ms
+        self.last_store_ms_and_read_count.1 += 1;
+        if self.last_store_ms_and_read_count.0 == self.criteria.to_ms
+            && self.last_store_ms_and_read_count.1 <= self.criteria.already_read_count_at_to_ms
         {
             return None;
         }
@@ -314,7 +316,7 @@ impl AdminClient {
     pub async fn query_topic(
         &self,
         route: &TopicRouteData,
-        query: &MessageQuery<'_>,
+        query: &MessageKeyQuery<'_>,
     ) -> Result<Vec<MessageExt>> {
         let mut found = Vec::new();
         for address in route_brokers(route).values() {
@@ -335,7 +337,7 @@ impl AdminClient {
         match self
             .query_topic(
                 route,
-                &MessageQuery::new(topic, MessageKeyKind::UniqueKey, id, 1),
+                &MessageKeyQuery::new(topic, MessageKeyKind::UniqueKey, id, 1),
             )
             .await?
             .pop()
@@ -360,7 +362,7 @@ impl AdminClient {
         if !route.broker_datas.iter().any(has_host) {
             return Ok(None);
         }
-        let found = self.view_message(&host, id.offset).await?;
+        let found = self.view_message(&host, id.phy_offset).await?;
         Ok(found.filter(|message| message.topic == topic))
     }
 
@@ -383,13 +385,13 @@ impl AdminClient {
             let mut found = self
                 .query_topic(
                     &only,
-                    &MessageQuery::new(topic, MessageKeyKind::UniqueKey, id, max),
+                    &MessageKeyQuery::new(topic, MessageKeyKind::UniqueKey, id, max),
                 )
                 .await?;
             found.extend(
                 self.query_topic(
                     &only,
-                    &MessageQuery::new(topic, MessageKeyKind::Key, id, max),
+                    &MessageKeyQuery::new(topic, MessageKeyKind::Key, id, max),
                 )
                 .await?,
             );
@@ -415,7 +417,7 @@ impl AdminClient {
         results.read = sorted.len();
         results.messages = sorted.into_values().collect();
         if results.read >= most {
-            results.end = SearchEndReason::Most;
+            results.end = MessageSearchEndReason::Most;
         }
         results
     }

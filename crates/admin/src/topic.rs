@@ -14,14 +14,14 @@ use crate::error::Result;
 const TOPICS: PagedMetadataTableSpec = PagedMetadataTableSpec {
     request_code: request_code::GET_ALL_TOPIC_CONFIG,
     description: "the topics",
-    start_field: "topicSeq",
-    page_size_field: "maxTopicNum",
-    total_field: "totalTopicNum",
+    start_index_header_key: "topicSeq",
+    page_size_header_key: "maxTopicNum",
+    total_rows_header_key: "totalTopicNum",
 };
 
 /// What happens to the entries of other brokers in an ordered topic's `orderConf`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OrderConfUpdate {
+pub enum OrderConfUpdateMode {
     /// They are removed, because the change is for the whole cluster.
     Replace,
     /// They stay.
@@ -31,22 +31,22 @@ pub enum OrderConfUpdate {
 /// The outcome of a change of a topic on each server.
 #[derive(Debug)]
 #[must_use]
-pub struct TopicChangeReport<T> {
+pub struct TopicChangeResultsByServer<T> {
     /// One result for each broker, in the order in which they were given.
-    pub brokers: Vec<Result<()>>,
+    pub broker_results: Vec<Result<()>>,
     /// `None` if the name servers need no change, or if a broker has failed.
-    pub name_servers: Option<Result<T>>,
+    pub name_server_result: Option<Result<T>>,
 }
 
-impl<T> TopicChangeReport<T> {
+impl<T> TopicChangeResultsByServer<T> {
     /// The result of the name servers, for callers that stop at a failure.
     ///
     /// # Errors
     ///
     /// The first error of any server.
     pub fn into_result(self) -> Result<Option<T>> {
-        self.brokers.into_iter().collect::<Result<()>>()?;
-        self.name_servers.transpose()
+        self.broker_results.into_iter().collect::<Result<()>>()?;
+        self.name_server_result.transpose()
     }
 }
 
@@ -59,8 +59,8 @@ impl AdminClient {
         masters: &[String],
         topic: &TopicConfig,
         attributes: Option<&str>,
-        update: OrderConfUpdate,
-    ) -> TopicChangeReport<String> {
+        update: OrderConfUpdateMode,
+    ) -> TopicChangeResultsByServer<String> {
         let change = |address| self.change_topic(address, topic, attributes);
         let brokers = join_all(masters.iter().map(String::as_str).map(change)).await;
         let mut ordered = Vec::new();
@@ -76,8 +76,8 @@ impl AdminClient {
         &self,
         brokers: Vec<Result<()>>,
         ordered: &[(&str, &TopicConfig)],
-        update: OrderConfUpdate,
-    ) -> TopicChangeReport<String> {
+        update: OrderConfUpdateMode,
+    ) -> TopicChangeResultsByServer<String> {
         let mut name_servers = None;
         if let Some((_, topic)) = ordered.first()
             && brokers.iter().all(Result::is_ok)
@@ -87,9 +87,9 @@ impl AdminClient {
                     .await,
             );
         }
-        TopicChangeReport {
-            brokers,
-            name_servers,
+        TopicChangeResultsByServer {
+            broker_results: brokers,
+            name_server_result: name_servers,
         }
     }
 
@@ -97,7 +97,7 @@ impl AdminClient {
         &self,
         name: &str,
         ordered: &[(&str, &TopicConfig)],
-        update: OrderConfUpdate,
+        update: OrderConfUpdateMode,
     ) -> Result<String> {
         let mut brokers = BTreeMap::new();
         for (broker, address) in self.masters(None).await? {
@@ -110,7 +110,7 @@ impl AdminClient {
             .map(|(broker, queues)| format!("{broker}:{queues}"))
             .collect();
         let own = entries.join(";");
-        if update == OrderConfUpdate::Merge
+        if update == OrderConfUpdateMode::Merge
             && let Some(before) = self.get_kv(ORDER_TOPIC_CONFIG, name).await?
         {
             let broker_of = |entry: &str| Some(entry.split_once(':')?.0.to_owned());
@@ -131,7 +131,7 @@ impl AdminClient {
         masters: impl IntoIterator<Item = &String>,
         topic: &str,
         cluster: Option<&str>,
-    ) -> TopicChangeReport<()> {
+    ) -> TopicChangeResultsByServer<()> {
         let brokers = join_all(
             masters
                 .into_iter()
@@ -142,9 +142,9 @@ impl AdminClient {
         if brokers.iter().all(Result::is_ok) {
             name_servers = Some(self.delete_topic_in_name_servers(topic, cluster).await);
         }
-        TopicChangeReport {
-            brokers,
-            name_servers,
+        TopicChangeResultsByServer {
+            broker_results: brokers,
+            name_server_result: name_servers,
         }
     }
 

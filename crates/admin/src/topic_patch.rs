@@ -9,17 +9,17 @@ use protocol::response_code::REQUEST_CODE_NOT_SUPPORTED;
 
 use crate::client::AdminClient;
 use crate::error::Result;
-use crate::topic::{OrderConfUpdate, TopicChangeReport, attribute_changes};
+use crate::topic::{OrderConfUpdateMode, TopicChangeResultsByServer, attribute_changes};
 
 /// The settings of a topic that a user has given. The default changes nothing.
 #[derive(Clone, Debug, Default)]
-pub struct TopicPatch {
+pub struct TopicConfigPatch {
     /// The number of queues that consumers read.
     pub read_queues: Option<i32>,
     /// The number of queues that producers write to.
     pub write_queues: Option<i32>,
     /// An existing topic gets no fewer read queues, so its messages can still be consumed.
-    pub keeps_read_queues: bool,
+    pub never_shrinks_read_queues: bool,
     /// [`PERM_READ`], [`PERM_WRITE`] or both. Other bits of the permission stay.
     pub perm: Option<i32>,
     /// Marks the topic as ordered.
@@ -28,7 +28,7 @@ pub struct TopicPatch {
     pub attributes: BTreeMap<String, String>,
 }
 
-/// What a [`TopicPatch`] does on one broker.
+/// What a [`TopicConfigPatch`] does on one broker.
 #[derive(Clone, Debug)]
 pub struct BrokerTopicConfigDiff {
     /// The broker's address.
@@ -40,7 +40,7 @@ pub struct BrokerTopicConfigDiff {
     writes_order_conf: bool,
 }
 
-impl TopicPatch {
+impl TopicConfigPatch {
     fn is_only_perm(&self) -> bool {
         self.perm.is_some()
             && self.read_queues.or(self.write_queues).is_none()
@@ -59,7 +59,9 @@ impl TopicPatch {
         let mut after = before.as_ref().unwrap_or(template).clone();
         after.write_queue_nums = self.write_queues.unwrap_or(after.write_queue_nums);
         after.read_queue_nums = match (self.read_queues, &before) {
-            (Some(given), Some(old)) if self.keeps_read_queues => given.max(old.read_queue_nums),
+            (Some(given), Some(old)) if self.never_shrinks_read_queues => {
+                given.max(old.read_queue_nums)
+            }
             (Some(given), _) => given,
             (None, Some(old)) => old.read_queue_nums,
             (None, None) => after.read_queue_nums.max(after.write_queue_nums),
@@ -127,7 +129,7 @@ impl AdminClient {
         &self,
         masters: &[String],
         default: &TopicConfig,
-        patch: &TopicPatch,
+        patch: &TopicConfigPatch,
     ) -> Result<Vec<BrokerTopicConfigDiff>> {
         let present = self.topic_on_each(masters, &default.topic_name).await?;
         let template = present.iter().flatten().next().unwrap_or(default).clone();
@@ -153,7 +155,7 @@ impl AdminClient {
     pub async fn apply_topic_changes(
         &self,
         changes: &[BrokerTopicConfigDiff],
-    ) -> TopicChangeReport<String> {
+    ) -> TopicChangeResultsByServer<String> {
         let brokers = join_all(changes.iter().map(|change| async move {
             let none = BTreeMap::new();
             let before = change.before.as_ref().map_or(&none, |old| &old.attributes);
@@ -166,7 +168,7 @@ impl AdminClient {
         for change in changes.iter().filter(|change| change.writes_order_conf) {
             ordered.push((change.address.as_str(), &change.after));
         }
-        self.finish_topic_change(brokers, &ordered, OrderConfUpdate::Merge)
+        self.finish_topic_change(brokers, &ordered, OrderConfUpdateMode::Merge)
             .await
     }
 }

@@ -10,7 +10,7 @@ use super::{AdminClient, AdminError, Result};
 
 /// What a broker says about a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SignInOutcome {
+pub enum CredentialCheckOutcome {
     /// Name and secret are right.
     Known,
     /// Name or secret is wrong, or the user is disabled.
@@ -35,21 +35,21 @@ fn with_optional_field(request: RemotingCommand, name: &str, value: &str) -> Rem
 
 impl AdminClient {
     /// Whether a broker knows this user.
-    pub async fn sign_in(&self, broker: &str, user: Credentials) -> Result<SignInOutcome> {
+    pub async fn sign_in(&self, broker: &str, user: Credentials) -> Result<CredentialCheckOutcome> {
         let wrong = Credentials {
             secret_key: format!("{}-", user.secret_key),
             ..user.clone()
         };
         for (credentials, if_refused) in [
-            (user, SignInOutcome::Refused),
-            (wrong, SignInOutcome::Known),
+            (user, CredentialCheckOutcome::Refused),
+            (wrong, CredentialCheckOutcome::Known),
         ] {
             let client = self.signed_as(Some(Arc::new(credentials)));
             if !client.is_accepted(broker).await? {
                 return Ok(if_refused);
             }
         }
-        Ok(SignInOutcome::Unchecked)
+        Ok(CredentialCheckOutcome::Unchecked)
     }
 
     /// Whether a broker accepts this client's user.

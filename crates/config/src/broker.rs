@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::key::{
-    ConfigKey, ConfigKeyMutability, ConfigValue, MAX_ELECTION_TIMEOUT_MS, MIN_ELECTION_TIMEOUT_MS,
-    Redacted, keys,
+    ConfigKeyDefinition, ConfigKeyMutability, ConfigValue, MAX_ELECTION_TIMEOUT_MS,
+    MIN_ELECTION_TIMEOUT_MS, RedactedString, keys,
 };
 use crate::properties::{self, Properties};
 use crate::upstream_defaults::UPSTREAM_DEFAULTS;
@@ -244,11 +244,11 @@ keys! {
     AtStart "storePathBrokerIdentity" store_path_broker_identity: String = String::new(), "with enableControllerMode: the file with this broker's id in its group; empty: brokerIdentity in storePathRootDir";
     AtStart "aclEnable" acl_enable: bool = false, "check the signature and the permissions of every request, with the accounts of plain_acl.yml; see docs/security.md";
     AtStart "aclConfigPath" acl_config_path: String = String::new(), "directory with plain_acl.yml and the directory acl; empty: $ROCKETMQ_HOME/conf, else the directory of the file given with -c (RocketCluster's own key)";
-    AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: Redacted = Redacted::default(), "user of this broker for its requests to other brokers, `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`";
-    AtStart "otherInnerClientAuthenticationCredentials" other_inner_client_authentication_credentials: Redacted = Redacted::default(), "another user as which other brokers may sign, while innerClientAuthenticationCredentials changes from one broker to the next (RocketCluster's own key)";
+    AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: RedactedString = RedactedString::default(), "user of this broker for its requests to other brokers, `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`";
+    AtStart "otherInnerClientAuthenticationCredentials" other_inner_client_authentication_credentials: RedactedString = RedactedString::default(), "another user as which other brokers may sign, while innerClientAuthenticationCredentials changes from one broker to the next (RocketCluster's own key)";
     AtStart "authenticationEnabled" authentication_enabled: bool = false, "only serve requests that a user of 5.3 has signed; see docs/security.md";
     AtStart "authorizationEnabled" authorization_enabled: bool = false, "check the permissions of these users; needs authenticationEnabled";
-    AtStart "initAuthenticationUser" init_authentication_user: Redacted = Redacted::default(), "first super user, `{\"username\":\"…\",\"password\":\"…\"}`";
+    AtStart "initAuthenticationUser" init_authentication_user: RedactedString = RedactedString::default(), "first super user, `{\"username\":\"…\",\"password\":\"…\"}`";
     AtStart "authenticationWhitelist" authentication_whitelist: String = String::new(), "request codes that need no user, separated by commas";
     AtStart "authorizationWhitelist" authorization_whitelist: String = String::new(), "request codes that need no permission, separated by commas";
     AtStart "migrateAuthFromV1Enabled" migrate_auth_from_v1_enabled: bool = false, "at each start, create a user for every account of plain_acl.yml that has none yet";
@@ -753,7 +753,7 @@ pub const NOT_APPLICABLE: &[(&str, &str)] = &[
 
 /// The place where a value was set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ConfigSource {
+pub enum ConfigValueOrigin {
     /// A line of a file.
     File(PathBuf, usize),
     /// An environment variable.
@@ -764,7 +764,7 @@ pub enum ConfigSource {
     Request,
 }
 
-impl fmt::Display for ConfigSource {
+impl fmt::Display for ConfigValueOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(path, line) => write!(f, "{}:{line}", path.display()),
@@ -799,7 +799,7 @@ pub enum ConfigError {
     #[error("{from}: {key}={value}: expected {expected}")]
     Value {
         /// The place where it was set.
-        from: ConfigSource,
+        from: ConfigValueOrigin,
         /// The key.
         key: String,
         /// The value.
@@ -826,7 +826,7 @@ pub enum ConfigError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerConfigWarning {
     /// The place where it was set.
-    pub source: ConfigSource,
+    pub source: ConfigValueOrigin,
     /// The key as it was written.
     pub key: String,
     /// The most similar known key.
@@ -860,7 +860,7 @@ pub enum SetConfigKeyOutcome {
 }
 
 /// The row of a key, also for old names.
-pub fn find_key(name: &str) -> Option<&'static ConfigKey<BrokerConfig>> {
+pub fn find_key(name: &str) -> Option<&'static ConfigKeyDefinition<BrokerConfig>> {
     let name = RENAMED_KEYS
         .iter()
         .find(|(old, _)| *old == name)
@@ -894,7 +894,7 @@ pub const CLAMPED_KEYS: &[&str] = &[
 /// Switches that are never off because their value cannot be read.
 const PROTECTION_KEYS: &[&str] = &["aclEnable", "authenticationEnabled", "authorizationEnabled"];
 
-impl ConfigKey<BrokerConfig> {
+impl ConfigKeyDefinition<BrokerConfig> {
     /// What a wrong value means, or `None` if it is refused. Upstream silently uses the default,
     /// and false for switches (`MixAll.properties2Object`), and existing files contain such values,
     /// many with a comment behind them.
@@ -923,7 +923,7 @@ impl BrokerConfig {
     /// If a value is invalid or enables an unsupported feature.
     pub fn set(
         &mut self,
-        from: ConfigSource,
+        from: ConfigValueOrigin,
         name: &str,
         value: &str,
     ) -> Result<SetConfigKeyOutcome, ConfigError> {
@@ -977,7 +977,7 @@ impl BrokerConfig {
         let mut warnings = Vec::new();
         let mut at_default = Vec::new();
         for property in properties.iter() {
-            let from = ConfigSource::File(path.to_owned(), property.line);
+            let from = ConfigValueOrigin::File(path.to_owned(), property.line);
             let applied = self.set(from.clone(), &property.key, &property.value);
             if let Err(ConfigError::Value {
                 key,
@@ -1033,7 +1033,7 @@ impl BrokerConfig {
         }
         if let Some(first) = at_default.first() {
             warnings.push(BrokerConfigWarning {
-                source: ConfigSource::File(path.to_owned(), first.line),
+                source: ConfigValueOrigin::File(path.to_owned(), first.line),
                 key: first.key.clone(),
                 similar_key: None,
                 actual_effect: Some(format!("keys of Apache's broker that have their defaults and no effect here: {}, beginning with {}", at_default.len(), first.key)),
@@ -1053,7 +1053,7 @@ impl BrokerConfig {
     ) -> Result<(), ConfigError> {
         for (name, value) in properties::from_environment(KEYS.iter().map(|k| k.name), environment)
         {
-            let from = ConfigSource::Environment(properties::environment_name(name));
+            let from = ConfigValueOrigin::Environment(properties::environment_name(name));
             self.set(from, name, &value)?;
         }
         Ok(())

@@ -13,7 +13,7 @@ use crate::system_properties::{self, JvmSystemProperties};
 
 /// The arguments for the program's own options, and warnings for the user.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct LauncherArgs {
+pub struct ParsedJavaLauncherArgs {
     /// The program's name and its options.
     pub args: Vec<OsString>,
     /// A sentence for each argument without effect.
@@ -21,7 +21,7 @@ pub struct LauncherArgs {
     /// The `-D` options of the environment and of the command line, which wins.
     pub properties: JvmSystemProperties,
     /// Whether upstream would run its proxy.
-    pub has_proxy: bool,
+    pub is_proxy_enabled: bool,
     /// The file of that proxy, if an option names one.
     pub proxy_config: Option<PathBuf>,
     /// Whether the line starts `mqproxy`, which has a broker only in the mode `local`.
@@ -65,17 +65,17 @@ fn is_mqproxy(word: &OsStr) -> bool {
 pub fn read(
     words: impl IntoIterator<Item = OsString>,
     variable: impl Fn(&str) -> Option<String>,
-) -> Result<LauncherArgs, system_properties::JvmOptionsError> {
+) -> Result<ParsedJavaLauncherArgs, system_properties::JvmOptionsError> {
     let (properties, warnings) = JvmSystemProperties::from_environment(&variable)?;
-    let mut line = LauncherArgs {
+    let mut line = ParsedJavaLauncherArgs {
         properties,
         warnings,
-        ..LauncherArgs::default()
+        ..ParsedJavaLauncherArgs::default()
     };
     let mut words = words.into_iter();
     line.args.extend(words.next());
     line.is_mqproxy = line.args.first().is_some_and(|name| is_mqproxy(name));
-    line.has_proxy = line.is_mqproxy;
+    line.is_proxy_enabled = line.is_mqproxy;
     let mut words = words
         .flat_map(split_options)
         .map(with_two_dashes)
@@ -94,12 +94,12 @@ pub fn read(
             line.args.push(word);
             line.args.extend(words.next().map(unquoted));
         } else if text == "--enable-proxy" {
-            line.has_proxy = true;
+            line.is_proxy_enabled = true;
         } else if !text.starts_with('-') && is_mqproxy(&word) {
-            (line.has_proxy, line.is_mqproxy) = (true, true);
+            (line.is_proxy_enabled, line.is_mqproxy) = (true, true);
         } else if is(PROXY_OPTIONS) {
             let value = words.next().unwrap_or_default();
-            line.has_proxy = true;
+            line.is_proxy_enabled = true;
             if is(&["-pc", "--proxyConfigPath"]) {
                 line.proxy_config = Some(path(value, &variable).into());
             } else {

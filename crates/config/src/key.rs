@@ -114,18 +114,18 @@ impl ConfigValue for PathBuf {
 
 /// A text that nobody may see. It is shown as `******`.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Redacted(pub String);
+pub struct RedactedString(pub String);
 
 /// Stands for a secret in everything that is shown.
 pub const REDACTED: &str = "******";
 
-impl fmt::Debug for Redacted {
+impl fmt::Debug for RedactedString {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.show())
     }
 }
 
-impl ConfigValue for Redacted {
+impl ConfigValue for RedactedString {
     const TYPE: &'static str = "string";
     const EXPECTED: &'static str = "text";
     fn read(text: &str) -> Option<Self> {
@@ -152,7 +152,7 @@ pub enum ConfigKeyMutability {
 
 /// A row of the table of keys.
 #[derive(Clone, Copy, Debug)]
-pub struct ConfigKey<C> {
+pub struct ConfigKeyDefinition<C> {
     /// Upstream's name.
     pub name: &'static str,
     /// `int`, `long`, `boolean`, `string`, `enum`, `port`.
@@ -162,7 +162,7 @@ pub struct ConfigKey<C> {
     /// When a new value takes effect.
     pub mutability: ConfigKeyMutability,
     /// Shown by `-m`.
-    pub important: bool,
+    pub is_important_field: bool,
     /// What the key does.
     pub description: &'static str,
     /// The lowest and the highest valid value. Every number has them, but for ports.
@@ -193,12 +193,12 @@ macro_rules! keys {
         }
 
         /// All keys that have an effect.
-        pub const KEYS: &[ConfigKey<$config>] = &[ $( ConfigKey {
+        pub const KEYS: &[ConfigKeyDefinition<$config>] = &[ $( ConfigKeyDefinition {
             name: $name,
             type_name: <$type as ConfigValue>::TYPE,
             valid_values: <$type as ConfigValue>::EXPECTED,
             mutability: ConfigKeyMutability::$change,
-            important: false $(|| keys!(@$important))?,
+            is_important_field: false $(|| keys!(@$important))?,
             description: $meaning,
             range: keys!(@range $($range)?),
             get_number: |config| config.$field.number(),
@@ -216,7 +216,7 @@ macro_rules! keys {
 
 pub(crate) use keys;
 
-impl<C: Default> ConfigKey<C> {
+impl<C: Default> ConfigKeyDefinition<C> {
     /// The value, the lowest and the highest valid value, if the value is not between them.
     pub fn out_of_range(&self, config: &C) -> Option<(i64, i64, i64)> {
         let ((low, high), value) = (self.range?, (self.get_number)(config)?);

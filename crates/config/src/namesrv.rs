@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use crate::key::{ConfigKey, ConfigKeyMutability, ConfigValue, Redacted, keys};
+use crate::key::{ConfigKeyDefinition, ConfigKeyMutability, ConfigValue, RedactedString, keys};
 use crate::properties::{self, Properties};
 
 /// Upstream's thread-pool and socket-buffer keys. They are accepted without a warning, because many
@@ -133,11 +133,11 @@ keys! {
     AtStart "controllerDLegerSelfId" controller_d_leger_self_id: String = String::new(), "The id of this name server in `controllerDLegerPeers`. Default: none.";
     AtStart "electionTimeoutMs" election_timeout_ms: u64 = 2_000, "Time in ms, 1000 to 600000, from which the controller's own limits follow: its leader has a lease of a quarter of it, and is replaced after a silence of two fifths. For the election of masters, the brokers' key of this name counts. Default: 2000.";
     AtStart "controllerStorePath" controller_store_path: String = String::new(), "Directory of the controller's state. Default: `controller` beside the file `kvConfigPath`.";
-    AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: Redacted = Redacted::default(), "The account of the brokers, `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`. The controller signs with it, and takes heartbeats and changes only from it. Default: none.";
-    AtStart "otherInnerClientAuthenticationCredentials" other_inner_client_authentication_credentials: Redacted = Redacted::default(), "A second account that the controller accepts, while the first one is changed. Default: none.";
+    AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: RedactedString = RedactedString::default(), "The account of the brokers, `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`. The controller signs with it, and takes heartbeats and changes only from it. Default: none.";
+    AtStart "otherInnerClientAuthenticationCredentials" other_inner_client_authentication_credentials: RedactedString = RedactedString::default(), "A second account that the controller accepts, while the first one is changed. Default: none.";
 }
 
-fn find_key(name: &str) -> Option<&'static ConfigKey<NamesrvConfig>> {
+fn find_key(name: &str) -> Option<&'static ConfigKeyDefinition<NamesrvConfig>> {
     KEYS.iter().find(|key| key.name == name)
 }
 

@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use protocol::controller::{
-    BrokerGroupFailoverStatus, BrokerGroupState, Election, ElectionReason, ReplicaHeartbeat,
-    ReplicaHeartbeatResponse, ReplicaId, ReplicaLiveness, ReportedReplicaRole,
+    BrokerGroupFailoverStatus, ControllerBrokerGroupState, ElectionReason, MasterElectionRecord,
+    ReplicaHeartbeat, ReplicaHeartbeatResponse, ReplicaId, ReplicaLiveness, ReportedReplicaRole,
 };
 
-use crate::table::{BrokerGroupCompareAndSet, BrokerGroupTable};
+use crate::table::{BrokerGroupStateCompareAndSet, BrokerGroupStateTable};
 use crate::{MAX_GROUPS, MAX_MEMBERS};
 
 /// A requested switchover that has not begun within this time is dropped.
@@ -35,7 +35,7 @@ const MAX_VERSION: u64 = 1 << 53;
 
 /// Why a heartbeat is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum HeartbeatError {
+pub enum ReplicaHeartbeatError {
     /// Two running processes have the same id.
     #[error(
         "{address} is running as member {id} of this group: unless that process has just ended, give each member its own brokerId above 0"
@@ -89,7 +89,7 @@ pub enum ControllerAdminError {
         /// The member.
         id: ReplicaId,
         /// How much.
-        loss: EstimatedLostBytes,
+        loss: ForcedElectionLostBytes,
     },
     /// No member was named, and none could take over.
     #[error("the group has no other member that is running")]
@@ -102,9 +102,9 @@ pub enum ControllerAdminError {
 /// By how many bytes another member's log was longer in its last heartbeat. It is `None` if a
 /// member has not reported to this leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EstimatedLostBytes(pub Option<u64>);
+pub struct ForcedElectionLostBytes(pub Option<u64>);
 
-impl std::fmt::Display for EstimatedLostBytes {
+impl std::fmt::Display for ForcedElectionLostBytes {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0 {
             Some(bytes) => write!(
@@ -118,26 +118,27 @@ impl std::fmt::Display for EstimatedLostBytes {
 
 /// The result of [`Controller::promote`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PromotionOutcome {
+pub enum MasterPromotionOutcome {
     /// This member is the master, or will be elected by the next heartbeats.
     Awaited(ReplicaId),
     /// The change must be committed.
-    Forced(Box<BrokerGroupCompareAndSet>, EstimatedLostBytes),
+    Forced(Box<BrokerGroupStateCompareAndSet>, ForcedElectionLostBytes),
 }
 
 #[derive(Clone, Debug)]
-struct ReplicaSession {
-    report: ReplicaHeartbeat,
+struct ReplicaHeartbeatSession {
+    last_heartbeat: ReplicaHeartbeat,
     /// `None` after it has closed.
     connection_id: Option<u64>,
     last_heartbeat_at: Duration,
     /// The member has no id of its own.
-    has_assigned_id: bool,
+    is_id_assigned_by_controller: bool,
 }
 
-impl ReplicaSession {
+impl ReplicaHeartbeatSession {
     fn is_silent(&self, now: Duration) -> bool {
-        now.saturating_sub(self.last_heartbeat_at) >= self.report.election_timeout.duration()
+        now.saturating_sub(self.last_heartbeat_at)
+            >= self.last_heartbeat.election_timeout.duration()
     }
 
     fn is_alive(&self, now: Duration) -> bool {
@@ -146,30 +147,30 @@ impl ReplicaSession {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct SwitchoverRequest {
+struct PendingMasterSwitchover {
     successor: ReplicaId,
-    epoch: u64,
+    master_epoch: u64,
     deadline: Duration,
 }
 
 #[derive(Clone, Debug, Default)]
-struct BrokerGroupSessions {
-    replicas: BTreeMap<ReplicaId, ReplicaSession>,
-    switchover: Option<SwitchoverRequest>,
+struct BrokerGroupHeartbeatSessions {
+    replicas: BTreeMap<ReplicaId, ReplicaHeartbeatSession>,
+    switchover: Option<PendingMasterSwitchover>,
 }
 
 /// What the controller's leader has heard in its term. All times are on its monotonic clock.
 #[derive(Clone, Debug)]
 pub struct Controller {
-    leads_since: Duration,
-    broker_groups: BTreeMap<String, BrokerGroupSessions>,
+    controller_leader_since: Duration,
+    broker_groups: BTreeMap<String, BrokerGroupHeartbeatSessions>,
 }
 
 impl Controller {
     /// For a leader that has applied all entries of earlier terms.
     pub fn new(now: Duration) -> Self {
         Self {
-            leads_since: now,
+            controller_leader_since: now,
             broker_groups: BTreeMap::new(),
         }
     }
@@ -178,27 +179,28 @@ impl Controller {
     ///
     /// # Errors
     ///
-    /// See [`HeartbeatError`].
+    /// See [`ReplicaHeartbeatError`].
     pub fn record(
         &mut self,
-        table: &BrokerGroupTable,
+        table: &BrokerGroupStateTable,
         connection: u64,
         mut report: ReplicaHeartbeat,
         now: Duration,
-    ) -> Result<ReplicaId, HeartbeatError> {
+    ) -> Result<ReplicaId, ReplicaHeartbeatError> {
         check_limits(&report)?;
         let row = table.get(&report.broker_name);
         if !self.broker_groups.contains_key(&report.broker_name)
             && self.broker_groups.len() >= MAX_GROUPS
         {
-            let is_active =
-                |group: &BrokerGroupSessions| group.replicas.values().any(|m| m.is_alive(now));
+            let is_active = |group: &BrokerGroupHeartbeatSessions| {
+                group.replicas.values().any(|m| m.is_alive(now))
+            };
             self.broker_groups
                 .retain(|name, group| table.get(name).is_some() || is_active(group));
         }
         let is_new = row.is_none() && !self.broker_groups.contains_key(&report.broker_name);
         if is_new && self.broker_groups.len().max(table.rows().len()) >= MAX_GROUPS {
-            return Err(HeartbeatError::Limit("groups"));
+            return Err(ReplicaHeartbeatError::Limit("groups"));
         }
         let members = &mut self
             .broker_groups
@@ -207,13 +209,16 @@ impl Controller {
             .replicas;
         let is_listed = |id: &ReplicaId| row.is_some_and(|row| row.members.contains_key(id));
         members.retain(|id, member| is_listed(id) || !member.is_silent(now));
-        let mut clusters = (row.map(|row| &row.cluster).into_iter())
-            .chain(members.values().map(|member| &member.report.cluster));
+        let mut clusters = (row.map(|row| &row.cluster).into_iter()).chain(
+            members
+                .values()
+                .map(|member| &member.last_heartbeat.cluster),
+        );
         if let Some(other) = clusters.find(|cluster| **cluster != report.cluster) {
-            return Err(HeartbeatError::OtherCluster(other.clone()));
+            return Err(ReplicaHeartbeatError::OtherCluster(other.clone()));
         }
         let mut known = row.map(|row| row.members.clone()).unwrap_or_default();
-        known.extend((members.iter()).map(|(id, m)| (*id, m.report.addresses.clone())));
+        known.extend((members.iter()).map(|(id, m)| (*id, m.last_heartbeat.addresses.clone())));
         let has_assigned_id = report.id == 0;
         if has_assigned_id {
             let same = known.iter().find(|(_, known)| **known == report.addresses);
@@ -221,27 +226,28 @@ impl Controller {
             report.id = same.map_or_else(next, |(id, _)| *id);
         }
         let id = report.id;
-        let is_same = |old: &ReplicaSession| old.report.session == report.session;
+        let is_same = |old: &ReplicaHeartbeatSession| old.last_heartbeat.session == report.session;
         match members.get(&id) {
-            Some(old) if is_same(old) && old.report.sequence > report.sequence => {
-                return Err(HeartbeatError::Outdated);
+            Some(old) if is_same(old) && old.last_heartbeat.sequence > report.sequence => {
+                return Err(ReplicaHeartbeatError::Outdated);
             }
             // Until the row lists it, an assigned id gives way to a configured or stored one.
-            Some(old) if old.has_assigned_id && !has_assigned_id && !is_listed(&id) => {}
+            Some(old)
+                if old.is_id_assigned_by_controller && !has_assigned_id && !is_listed(&id) => {}
             Some(old) if !is_same(old) && old.is_alive(now) => {
-                let address = old.report.addresses.for_brokers.clone();
-                return Err(HeartbeatError::DuplicateId { id, address });
+                let address = old.last_heartbeat.addresses.for_brokers.clone();
+                return Err(ReplicaHeartbeatError::DuplicateId { id, address });
             }
             _ if !known.contains_key(&id) && known.len() >= MAX_MEMBERS => {
-                return Err(HeartbeatError::Limit("members"));
+                return Err(ReplicaHeartbeatError::Limit("members"));
             }
             _ => {}
         }
-        let session = ReplicaSession {
-            report,
+        let session = ReplicaHeartbeatSession {
+            last_heartbeat: report,
             connection_id: Some(connection),
             last_heartbeat_at: now,
-            has_assigned_id,
+            is_id_assigned_by_controller: has_assigned_id,
         };
         members.insert(id, session);
         Ok(id)
@@ -257,19 +263,19 @@ impl Controller {
 
     fn view<'a>(
         &'a self,
-        table: &'a BrokerGroupTable,
+        table: &'a BrokerGroupStateTable,
         group: &'a str,
         now: Duration,
-    ) -> BrokerGroupView<'a> {
-        static NO_SESSIONS: BrokerGroupSessions = BrokerGroupSessions {
+    ) -> BrokerGroupElectionView<'a> {
+        static NO_SESSIONS: BrokerGroupHeartbeatSessions = BrokerGroupHeartbeatSessions {
             replicas: BTreeMap::new(),
             switchover: None,
         };
-        BrokerGroupView {
+        BrokerGroupElectionView {
             broker_name: group,
-            stored: table.get(group),
+            committed_state: table.get(group),
             sessions: self.broker_groups.get(group).unwrap_or(&NO_SESSIONS),
-            leads_since: self.leads_since,
+            controller_leader_since: self.controller_leader_since,
             now,
         }
     }
@@ -277,11 +283,11 @@ impl Controller {
     /// The change that the heartbeats of a group call for. `now_ms` is the time since 1970.
     pub fn decide(
         &self,
-        table: &BrokerGroupTable,
+        table: &BrokerGroupStateTable,
         group: &str,
         now: Duration,
         now_ms: i64,
-    ) -> Option<BrokerGroupCompareAndSet> {
+    ) -> Option<BrokerGroupStateCompareAndSet> {
         let view = self.view(table, group, now);
         let next = match view.winner() {
             Some((winner, reason)) => view.elect(winner, reason, now_ms),
@@ -293,7 +299,7 @@ impl Controller {
     /// The response to a heartbeat of this member.
     pub fn response(
         &self,
-        table: &BrokerGroupTable,
+        table: &BrokerGroupStateTable,
         group: &str,
         id: ReplicaId,
         now: Duration,
@@ -315,24 +321,24 @@ impl Controller {
     /// The status of all groups.
     pub fn status(
         &self,
-        table: &BrokerGroupTable,
+        table: &BrokerGroupStateTable,
         now: Duration,
     ) -> Vec<BrokerGroupFailoverStatus> {
         let stored = table.rows().map(|row| &row.broker_name);
         let names: BTreeSet<_> = stored.chain(self.broker_groups.keys()).collect();
         let status = |name: &String| {
             let view = self.view(table, name, now);
-            let cluster = (view.stored.map(|row| &row.cluster))
+            let cluster = (view.committed_state.map(|row| &row.cluster))
                 .or_else(|| view.alive().next().map(|report| &report.cluster))?;
-            let liveness = |member: &ReplicaSession| ReplicaLiveness {
+            let liveness = |member: &ReplicaHeartbeatSession| ReplicaLiveness {
                 is_alive: member.is_alive(now),
-                report: member.report.clone(),
+                report: member.last_heartbeat.clone(),
             };
             let members = view.sessions.replicas.iter();
             Some(BrokerGroupFailoverStatus {
                 cluster: cluster.clone(),
                 broker_name: name.clone(),
-                state: view.stored.cloned(),
+                state: view.committed_state.cloned(),
                 members: members.map(|(id, m)| (*id, liveness(m))).collect(),
                 problem: view.problem(),
             })
@@ -349,14 +355,14 @@ impl Controller {
     /// group has no master.
     pub fn promote(
         &mut self,
-        table: &BrokerGroupTable,
+        table: &BrokerGroupStateTable,
         group: &str,
         target: Option<ReplicaId>,
         accept_loss: bool,
         (now, now_ms): (Duration, i64),
-    ) -> Result<PromotionOutcome, ControllerAdminError> {
+    ) -> Result<MasterPromotionOutcome, ControllerAdminError> {
         let view = self.view(table, group, now);
-        if view.stored.is_none() && view.sessions.replicas.is_empty() {
+        if view.committed_state.is_none() && view.sessions.replicas.is_empty() {
             return Err(ControllerAdminError::UnknownGroup(group.to_owned()));
         }
         let row = view.row();
@@ -373,22 +379,22 @@ impl Controller {
         };
         let id = report.id;
         if master.is_some_and(|master| master.id == id) {
-            return Ok(PromotionOutcome::Awaited(id));
+            return Ok(MasterPromotionOutcome::Awaited(id));
         }
         if !report.may_lead {
             return Err(ControllerAdminError::MayNotLead(id));
         }
         if let Some(row) = row.filter(|_| is_eligible(report)) {
-            let request = SwitchoverRequest {
+            let request = PendingMasterSwitchover {
                 successor: id,
-                epoch: row.epoch,
+                master_epoch: row.epoch,
                 deadline: now + SWITCHOVER_TIMEOUT,
             };
             self.broker_groups
                 .entry(group.to_owned())
                 .or_default()
                 .switchover = Some(request);
-            return Ok(PromotionOutcome::Awaited(id));
+            return Ok(MasterPromotionOutcome::Awaited(id));
         }
         if let Some(master) = master.filter(|_| !view.is_master_stuck()) {
             let bytes = master.max_phy_offset.saturating_sub(report.max_phy_offset);
@@ -404,7 +410,7 @@ impl Controller {
             next.epoch += FORCED_ELECTION_GAP;
             next.version += FORCED_ELECTION_GAP;
         }
-        Ok(PromotionOutcome::Forced(
+        Ok(MasterPromotionOutcome::Forced(
             Box::new(view.change(Some(next))),
             loss,
         ))
@@ -418,14 +424,14 @@ impl Controller {
     /// If one of them is running, or if it is in sync and the group stays.
     pub fn forget(
         &self,
-        table: &BrokerGroupTable,
+        table: &BrokerGroupStateTable,
         group: &str,
         members: &[ReplicaId],
         now: Duration,
-    ) -> Result<BrokerGroupCompareAndSet, ControllerAdminError> {
+    ) -> Result<BrokerGroupStateCompareAndSet, ControllerAdminError> {
         let view = self.view(table, group, now);
         let unknown = || ControllerAdminError::UnknownGroup(group.to_owned());
-        let mut next = view.stored.ok_or_else(unknown)?.clone();
+        let mut next = view.committed_state.ok_or_else(unknown)?.clone();
         let mut running = view.alive().map(|report| report.id);
         let in_use = running.find(|id| members.is_empty() || members.contains(id));
         let in_sync = members.iter().copied().find(|id| next.in_sync.contains(id));
@@ -438,7 +444,7 @@ impl Controller {
     }
 }
 
-fn check_limits(report: &ReplicaHeartbeat) -> Result<(), HeartbeatError> {
+fn check_limits(report: &ReplicaHeartbeat) -> Result<(), ReplicaHeartbeatError> {
     let addresses = &report.addresses;
     let texts = [
         &report.cluster,
@@ -449,41 +455,43 @@ fn check_limits(report: &ReplicaHeartbeat) -> Result<(), HeartbeatError> {
     ];
     let proposed = report.proposed_in_sync.as_ref().map_or(0, BTreeSet::len);
     if texts.iter().any(|text| text.len() > MAX_TEXT_BYTES) {
-        Err(HeartbeatError::Limit("a name's length"))
+        Err(ReplicaHeartbeatError::Limit("a name's length"))
     } else if report.replicas.max(proposed) > MAX_MEMBERS {
-        Err(HeartbeatError::Limit("members"))
+        Err(ReplicaHeartbeatError::Limit("members"))
     } else if report.id.max(report.seen_epoch).max(report.last_epoch) >= MAX_NUMBER
         || report.seen_state_version >= MAX_VERSION
     {
-        Err(HeartbeatError::Limit("a number"))
+        Err(ReplicaHeartbeatError::Limit("a number"))
     } else {
         Ok(())
     }
 }
 
 /// Whether the member has every message that the group has confirmed.
-fn is_eligible(row: &BrokerGroupState, report: &ReplicaHeartbeat) -> bool {
+fn is_eligible(row: &ControllerBrokerGroupState, report: &ReplicaHeartbeat) -> bool {
     row.in_sync.contains(&report.id) && report.is_trusted && report.log_id == Some(row.log_id)
 }
 
 /// One group at one moment.
-struct BrokerGroupView<'a> {
+struct BrokerGroupElectionView<'a> {
     broker_name: &'a str,
-    stored: Option<&'a BrokerGroupState>,
-    sessions: &'a BrokerGroupSessions,
-    leads_since: Duration,
+    committed_state: Option<&'a ControllerBrokerGroupState>,
+    sessions: &'a BrokerGroupHeartbeatSessions,
+    controller_leader_since: Duration,
     now: Duration,
 }
 
-impl<'a> BrokerGroupView<'a> {
+impl<'a> BrokerGroupElectionView<'a> {
     fn alive(&self) -> impl Iterator<Item = &'a ReplicaHeartbeat> + use<'a> {
         let (members, now) = (self.sessions.replicas.values(), self.now);
-        members.filter(move |m| m.is_alive(now)).map(|m| &m.report)
+        members
+            .filter(move |m| m.is_alive(now))
+            .map(|m| &m.last_heartbeat)
     }
 
     /// The row, unless a member has seen a newer one: the name servers have then got old volumes.
-    fn row(&self) -> Option<&'a BrokerGroupState> {
-        self.stored.filter(|row| {
+    fn row(&self) -> Option<&'a ControllerBrokerGroupState> {
+        self.committed_state.filter(|row| {
             !self.alive().any(|report| {
                 report.log_id == Some(row.log_id)
                     && (report.seen_epoch > row.epoch || report.seen_state_version > row.version)
@@ -492,14 +500,14 @@ impl<'a> BrokerGroupView<'a> {
     }
 
     /// The last report of the row's master, while that is running and has not resigned.
-    fn master(&self, row: &BrokerGroupState) -> Option<&'a ReplicaHeartbeat> {
+    fn master(&self, row: &ControllerBrokerGroupState) -> Option<&'a ReplicaHeartbeat> {
         let report = self.alive().find(|report| report.id == row.master)?;
         self.vacancy(row).is_none().then_some(report)
     }
 
     /// Why the master is known not to serve in this epoch any more.
-    fn vacancy(&self, row: &BrokerGroupState) -> Option<ElectionReason> {
-        let report = &self.sessions.replicas.get(&row.master)?.report;
+    fn vacancy(&self, row: &ControllerBrokerGroupState) -> Option<ElectionReason> {
+        let report = &self.sessions.replicas.get(&row.master)?.last_heartbeat;
         if report.session != row.master_session {
             return Some(ElectionReason::MasterRestarted);
         }
@@ -520,14 +528,16 @@ impl<'a> BrokerGroupView<'a> {
         })
     }
 
-    fn master_silence(&self, row: &BrokerGroupState) -> Duration {
+    fn master_silence(&self, row: &ControllerBrokerGroupState) -> Duration {
         let master = self.sessions.replicas.get(&row.master);
-        let heard_at = master.map_or(self.leads_since, |master| master.last_heartbeat_at);
+        let heard_at = master.map_or(self.controller_leader_since, |master| {
+            master.last_heartbeat_at
+        });
         self.now.saturating_sub(heard_at)
     }
 
     /// Whether both this slave and the controller have lost the master.
-    fn has_lost_master(&self, row: &BrokerGroupState, slave: &ReplicaHeartbeat) -> bool {
+    fn has_lost_master(&self, row: &ControllerBrokerGroupState, slave: &ReplicaHeartbeat) -> bool {
         let master = self.sessions.replicas.get(&row.master);
         let is_silent = self.master_silence(row) >= row.election_timeout.duration();
         let is_closed = master.is_some_and(|master| master.connection_id.is_none());
@@ -539,8 +549,9 @@ impl<'a> BrokerGroupView<'a> {
             }
     }
 
-    fn requested_successor(&self, row: &BrokerGroupState) -> Option<ReplicaId> {
-        let is_current = |r: &SwitchoverRequest| r.epoch == row.epoch && self.now < r.deadline;
+    fn requested_successor(&self, row: &ControllerBrokerGroupState) -> Option<ReplicaId> {
+        let is_current =
+            |r: &PendingMasterSwitchover| r.master_epoch == row.epoch && self.now < r.deadline;
         Some(self.sessions.switchover.filter(is_current)?.successor)
     }
 
@@ -617,8 +628,13 @@ impl<'a> BrokerGroupView<'a> {
         winner: &ReplicaHeartbeat,
         reason: ElectionReason,
         now_ms: i64,
-    ) -> BrokerGroupState {
-        let reports = || self.sessions.replicas.values().map(|member| &member.report);
+    ) -> ControllerBrokerGroupState {
+        let reports = || {
+            self.sessions
+                .replicas
+                .values()
+                .map(|member| &member.last_heartbeat)
+        };
         let epochs = reports().map(|report| report.seen_epoch.max(report.last_epoch));
         let versions = reports().map(|report| report.seen_state_version);
         let (mut in_sync, mut leaving_in_sync) = (BTreeSet::from([winner.id]), BTreeSet::new());
@@ -627,30 +643,33 @@ impl<'a> BrokerGroupView<'a> {
             in_sync.extend(&row.in_sync);
             leaving_in_sync.extend(row.in_sync.iter().filter(|id| !stays(id)));
         }
-        let mut members = self.stored.map(|r| r.members.clone()).unwrap_or_default();
+        let mut members = self
+            .committed_state
+            .map(|r| r.members.clone())
+            .unwrap_or_default();
         members.extend(self.alive().map(|r| (r.id, r.addresses.clone())));
-        BrokerGroupState {
+        ControllerBrokerGroupState {
             cluster: winner.cluster.clone(),
             broker_name: self.broker_name.to_owned(),
-            version: 1 + versions.fold(self.stored.map_or(0, |row| row.version), u64::max),
+            version: 1 + versions.fold(self.committed_state.map_or(0, |row| row.version), u64::max),
             log_id: winner.log_id.unwrap_or(winner.session),
-            epoch: 1 + epochs.fold(self.stored.map_or(0, |row| row.epoch), u64::max),
+            epoch: 1 + epochs.fold(self.committed_state.map_or(0, |row| row.epoch), u64::max),
             master: winner.id,
             master_session: winner.session,
             election_timeout: winner.election_timeout,
             in_sync,
             leaving_in_sync,
             members,
-            election: Election {
+            election: MasterElectionRecord {
                 reason,
-                previous_master: self.stored.map(|row| row.master),
+                previous_master: self.committed_state.map(|row| row.master),
                 time_ms: now_ms,
             },
         }
     }
 
     /// The row with the current members and the master's proposal, if that is a change.
-    fn update(&self, row: &BrokerGroupState) -> Option<BrokerGroupState> {
+    fn update(&self, row: &ControllerBrokerGroupState) -> Option<ControllerBrokerGroupState> {
         let mut next = row.clone();
         (next.members).extend(self.alive().map(|r| (r.id, r.addresses.clone())));
         let master = self
@@ -680,14 +699,14 @@ impl<'a> BrokerGroupView<'a> {
             }
         }
         // A new version ends a proposal, whatever has become of it.
-        (next != *row || proposal.is_some()).then(|| BrokerGroupState {
+        (next != *row || proposal.is_some()).then(|| ControllerBrokerGroupState {
             version: row.version + 1,
             ..next
         })
     }
 
     /// The member for which the master shall resign.
-    fn successor(&self, row: &BrokerGroupState) -> Option<ReplicaId> {
+    fn successor(&self, row: &ControllerBrokerGroupState) -> Option<ReplicaId> {
         let (master, requested) = (self.master(row)?, self.requested_successor(row));
         let best = (self.alive())
             .filter(|r| is_eligible(row, r) && r.may_lead && r.id != master.id)
@@ -698,28 +717,29 @@ impl<'a> BrokerGroupView<'a> {
     }
 
     /// Whether members may still be looking for this leader.
-    fn is_listening(&self, row: &BrokerGroupState) -> bool {
-        self.now.saturating_sub(self.leads_since) < row.election_timeout.duration()
+    fn is_listening(&self, row: &ControllerBrokerGroupState) -> bool {
+        self.now.saturating_sub(self.controller_leader_since) < row.election_timeout.duration()
     }
 
-    fn has_candidate(&self, row: &BrokerGroupState) -> bool {
+    fn has_candidate(&self, row: &ControllerBrokerGroupState) -> bool {
         let mut slaves = row.in_sync.iter().filter(|id| **id != row.master);
         slaves.any(|id| match self.sessions.replicas.get(id) {
-            Some(slave) => slave.is_alive(self.now) && slave.report.may_lead,
+            Some(slave) => slave.is_alive(self.now) && slave.last_heartbeat.may_lead,
             None => self.is_listening(row),
         })
     }
 
-    fn estimated_loss(&self, report: &ReplicaHeartbeat) -> EstimatedLostBytes {
+    fn estimated_loss(&self, report: &ReplicaHeartbeat) -> ForcedElectionLostBytes {
         let members = &self.sessions.replicas;
-        let has_reported =
-            |row: &BrokerGroupState| row.in_sync.iter().all(|id| members.contains_key(id));
+        let has_reported = |row: &ControllerBrokerGroupState| {
+            row.in_sync.iter().all(|id| members.contains_key(id))
+        };
         let longest = members
             .values()
-            .map(|member| member.report.max_phy_offset)
+            .map(|member| member.last_heartbeat.max_phy_offset)
             .max();
         let known = longest.filter(|_| self.row().is_some_and(has_reported));
-        EstimatedLostBytes(known.map(|end| end.saturating_sub(report.max_phy_offset)))
+        ForcedElectionLostBytes(known.map(|end| end.saturating_sub(report.max_phy_offset)))
     }
 
     /// Why the group has no master, and the remedy.
@@ -759,10 +779,10 @@ impl<'a> BrokerGroupView<'a> {
         })
     }
 
-    fn change(&self, state: Option<BrokerGroupState>) -> BrokerGroupCompareAndSet {
-        BrokerGroupCompareAndSet {
+    fn change(&self, state: Option<ControllerBrokerGroupState>) -> BrokerGroupStateCompareAndSet {
+        BrokerGroupStateCompareAndSet {
             broker_name: self.broker_name.to_owned(),
-            expected_version: self.stored.map(|row| row.version),
+            expected_version: self.committed_state.map(|row| row.version),
             state,
         }
     }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// The beginning of an epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EpochStart {
+pub struct MasterEpochStartOffset {
     /// The epoch.
     pub epoch: u64,
     /// The end of its master's log when that was elected, in bytes.
@@ -12,42 +12,44 @@ pub struct EpochStart {
     pub start_offset: u64,
 }
 
-/// The text is not that of [`EpochList::encode`].
+/// The text is not that of [`MasterEpochHistory::encode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("its count, checksum or order is wrong")]
-pub struct DamagedEpochList;
+pub struct EpochHistoryParseError;
 
 /// The epochs of a log, the oldest first. Their numbers may have gaps. A slave has the list of its
 /// master, so the last ones may begin behind the end of its log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EpochList(Vec<EpochStart>);
+pub struct MasterEpochHistory(Vec<MasterEpochStartOffset>);
 
-impl EpochList {
+impl MasterEpochHistory {
     /// Reads upstream's `epochFileCheckpoint` (`CheckpointFile`, `EpochFileCache`).
     ///
     /// # Errors
     ///
     /// If the text is damaged.
-    pub fn decode(text: &str) -> Result<Self, DamagedEpochList> {
+    pub fn decode(text: &str) -> Result<Self, EpochHistoryParseError> {
         let lines: Vec<&str> = text.lines().collect();
         let [count, stored, entries @ ..] = &lines[..] else {
-            return Err(DamagedEpochList);
+            return Err(EpochHistoryParseError);
         };
         let entry = |line: &&str| {
             let (epoch, start) = line.split_once('-')?;
             let (epoch, start_offset) = (epoch.parse().ok()?, start.parse().ok()?);
-            Some(EpochStart {
+            Some(MasterEpochStartOffset {
                 epoch,
                 start_offset,
             })
         };
         let list: Option<Vec<_>> = entries.iter().map(entry).collect();
-        let is_intact = |list: &Vec<EpochStart>| {
+        let is_intact = |list: &Vec<MasterEpochStartOffset>| {
             count.parse() == Ok(list.len())
                 && stored.parse() == Ok(checksum(&list_lines(list)))
                 && list.is_sorted_by(|a, b| a.epoch < b.epoch && a.start_offset <= b.start_offset)
         };
-        list.filter(is_intact).map(Self).ok_or(DamagedEpochList)
+        list.filter(is_intact)
+            .map(Self)
+            .ok_or(EpochHistoryParseError)
     }
 
     /// The text of that file: the count, the checksum, and a line `epoch-start` for each epoch.
@@ -67,7 +69,10 @@ impl EpochList {
     }
 
     /// The epochs of a log that ends at `end`, each with its own end.
-    pub fn ranges(&self, end: u64) -> impl DoubleEndedIterator<Item = (EpochStart, u64)> {
+    pub fn ranges(
+        &self,
+        end: u64,
+    ) -> impl DoubleEndedIterator<Item = (MasterEpochStartOffset, u64)> {
         let entries = &self.0[..self.0.partition_point(|entry| entry.start_offset <= end)];
         let end_of = move |at: usize| entries.get(at + 1).map_or(end, |next| next.start_offset);
         let numbered = entries.iter().enumerate();
@@ -82,10 +87,10 @@ impl EpochList {
     /// Adds an epoch at the end of the log. Epochs without messages in `log` are dropped.
     pub fn begin(&mut self, epoch: u64, log: std::ops::Range<u64>) {
         let has_messages =
-            |(entry, end): &(EpochStart, u64)| *end > entry.start_offset.max(log.start);
+            |(entry, end): &(MasterEpochStartOffset, u64)| *end > entry.start_offset.max(log.start);
         let kept = self.ranges(log.end).filter(has_messages);
         let start_offset = log.end;
-        let next = EpochStart {
+        let next = MasterEpochStartOffset {
             epoch,
             start_offset,
         };
@@ -109,8 +114,8 @@ impl EpochList {
     }
 }
 
-fn list_lines(entries: &[EpochStart]) -> String {
-    let line = |entry: &EpochStart| format!("{}-{}\n", entry.epoch, entry.start_offset);
+fn list_lines(entries: &[MasterEpochStartOffset]) -> String {
+    let line = |entry: &MasterEpochStartOffset| format!("{}-{}\n", entry.epoch, entry.start_offset);
     entries.iter().map(line).collect()
 }
 
@@ -123,12 +128,12 @@ fn checksum(lines: &str) -> u32 {
 mod tests {
     use super::*;
 
-    fn list(entries: &[(u64, u64)]) -> EpochList {
-        let entry = |&(epoch, start_offset)| EpochStart {
+    fn list(entries: &[(u64, u64)]) -> MasterEpochHistory {
+        let entry = |&(epoch, start_offset)| MasterEpochStartOffset {
             epoch,
             start_offset,
         };
-        EpochList(entries.iter().map(entry).collect())
+        MasterEpochHistory(entries.iter().map(entry).collect())
     }
 
     #[test]
@@ -160,10 +165,13 @@ mod tests {
     fn a_damaged_file_is_refused() {
         let epochs = list(&[(1, 0), (2, 0), (7, 4_711)]);
         let text = epochs.encode();
-        assert_eq!(EpochList::decode(&text), Ok(epochs));
+        assert_eq!(MasterEpochHistory::decode(&text), Ok(epochs));
         let unordered = list(&[(2, 0), (1, 5)]).encode();
         for damaged in ["", &text[..text.len() - 2], &text[2..], &unordered] {
-            assert_eq!(EpochList::decode(damaged), Err(DamagedEpochList));
+            assert_eq!(
+                MasterEpochHistory::decode(damaged),
+                Err(EpochHistoryParseError)
+            );
         }
     }
 }

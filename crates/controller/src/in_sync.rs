@@ -18,20 +18,20 @@ const MAX_JOIN_LAG: Duration = Duration::from_millis(500);
 pub struct SlaveConnectionId {
     /// The slave.
     pub replica_id: ReplicaId,
-    serial: u64,
+    connection_serial: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct SlaveProgress {
     /// Number of its connections in this epoch.
     connection_serial: u64,
-    is_closed: bool,
-    is_joining: bool,
+    is_connection_closed: bool,
+    is_joining_sync_state_set: bool,
     acked_offset: u64,
     /// The slave has all that the master had at this time.
     caught_up_at: Option<Duration>,
     /// A later time, and the end of the master's log then.
-    catch_up_target: (Duration, u64),
+    catch_up_target_time_and_offset: (Duration, u64),
     /// When the last heartbeat was sent that it has confirmed.
     lease_confirmed_at: Option<Duration>,
 }
@@ -39,7 +39,7 @@ struct SlaveProgress {
 impl SlaveProgress {
     fn is_within(&self, lag: Duration, now: Duration) -> bool {
         let is_recent = |at| now.saturating_sub(at) < lag;
-        !self.is_closed && self.caught_up_at.is_some_and(is_recent)
+        !self.is_connection_closed && self.caught_up_at.is_some_and(is_recent)
     }
 }
 
@@ -50,16 +50,16 @@ pub struct ReplicationWatermarks {
     /// only one. Consumers see nothing behind it.
     pub confirm_offset: u64,
     /// The same, if these members are at least as many as required; else 0. A send needs both.
-    pub replicated_offset: u64,
+    pub min_replicas_acked_offset: u64,
     /// Whether enough members are in sync to accept sends.
-    pub has_enough_in_sync: bool,
+    pub has_enough_in_sync_replicas: bool,
     /// No other master can be elected before this time, unless this process ends.
-    pub lease_until: Option<Duration>,
+    pub master_lease_until: Option<Duration>,
 }
 
 /// See the description of this module. All times are on the master's monotonic clock.
 #[derive(Clone, Debug)]
-pub struct InSyncTracker {
+pub struct SyncStateSetTracker {
     master: ReplicaId,
     /// A slave leaves the in-sync set when it is this far behind.
     election_timeout: ElectionTimeout,
@@ -69,10 +69,10 @@ pub struct InSyncTracker {
     slaves: BTreeMap<ReplicaId, SlaveProgress>,
     /// Never decreases. It is out of date while the master waits for nobody.
     confirm_offset: u64,
-    controller_confirmed_at: Option<Duration>,
+    lease_confirmed_by_controller_at: Option<Duration>,
 }
 
-impl InSyncTracker {
+impl SyncStateSetTracker {
     pub(crate) fn new(
         master: ReplicaId,
         in_sync: &BTreeSet<ReplicaId>,
@@ -91,7 +91,7 @@ impl InSyncTracker {
             proposed_set: None,
             slaves: slaves.map(|id| (*id, awaited)).collect(),
             confirm_offset: 0,
-            controller_confirmed_at: None,
+            lease_confirmed_by_controller_at: None,
         }
     }
 
@@ -108,12 +108,16 @@ impl InSyncTracker {
     pub(crate) fn set_committed(&mut self, in_sync: &BTreeSet<ReplicaId>) {
         (self.committed_set, self.proposed_set) = (in_sync.clone(), None);
         for id in in_sync.iter().filter(|id| **id != self.master) {
-            self.slaves.entry(*id).or_default().is_joining = false;
+            self.slaves
+                .entry(*id)
+                .or_default()
+                .is_joining_sync_state_set = false;
         }
     }
 
     pub(crate) fn renew_lease(&mut self, sent_at: Duration) {
-        self.controller_confirmed_at = self.controller_confirmed_at.max(Some(sent_at));
+        self.lease_confirmed_by_controller_at =
+            self.lease_confirmed_by_controller_at.max(Some(sent_at));
     }
 
     /// Notes a new connection of a slave, which replaces its former one. Its log is a beginning of
@@ -127,16 +131,22 @@ impl InSyncTracker {
     ) -> SlaveConnectionId {
         let slave = self.slaves.entry(replica_id).or_default();
         slave.connection_serial += 1;
-        (slave.is_closed, slave.catch_up_target) = (false, (now, end));
+        (
+            slave.is_connection_closed,
+            slave.catch_up_target_time_and_offset,
+        ) = (false, (now, end));
         let serial = slave.connection_serial;
-        let connection = SlaveConnectionId { replica_id, serial };
+        let connection = SlaveConnectionId {
+            replica_id,
+            connection_serial: serial,
+        };
         self.report(connection, position, end, now);
         connection
     }
 
     fn slave(&mut self, connection: SlaveConnectionId) -> Option<&mut SlaveProgress> {
         let slave = self.slaves.get_mut(&connection.replica_id)?;
-        (slave.connection_serial == connection.serial).then_some(slave)
+        (slave.connection_serial == connection.connection_serial).then_some(slave)
     }
 
     /// Notes that a slave has the log up to `position`. Returns false if its connection was
@@ -152,13 +162,14 @@ impl InSyncTracker {
             return false;
         };
         slave.acked_offset = position;
-        if position >= slave.catch_up_target.1 {
+        if position >= slave.catch_up_target_time_and_offset.1 {
             let reached = if position >= end {
                 now
             } else {
-                slave.catch_up_target.0
+                slave.catch_up_target_time_and_offset.0
             };
-            (slave.caught_up_at, slave.catch_up_target) = (Some(reached), (now, end));
+            (slave.caught_up_at, slave.catch_up_target_time_and_offset) =
+                (Some(reached), (now, end));
         }
         true
     }
@@ -173,7 +184,7 @@ impl InSyncTracker {
     /// Notes that a connection has closed.
     pub fn disconnect(&mut self, connection: SlaveConnectionId) {
         if let Some(slave) = self.slave(connection) {
-            slave.is_closed = true;
+            slave.is_connection_closed = true;
         }
     }
 
@@ -185,7 +196,7 @@ impl InSyncTracker {
         };
         (self.slaves.iter())
             .filter(move |(id, s)| {
-                s.is_joining || self.committed_set.contains(id) || is_proposed(*id)
+                s.is_joining_sync_state_set || self.committed_set.contains(id) || is_proposed(*id)
             })
             .map(|(_, slave)| slave)
     }
@@ -198,12 +209,13 @@ impl InSyncTracker {
         let max_lag = self.election_timeout.duration();
         let was_alone = self.awaited().next().is_none();
         for (id, slave) in &mut self.slaves {
-            let lag = if slave.is_joining {
+            let lag = if slave.is_joining_sync_state_set {
                 max_lag
             } else {
                 MAX_JOIN_LAG
             };
-            slave.is_joining = !self.committed_set.contains(id) && slave.is_within(lag, now);
+            slave.is_joining_sync_state_set =
+                !self.committed_set.contains(id) && slave.is_within(lag, now);
         }
         if was_alone && self.awaited().next().is_some() {
             self.confirm_offset = self.confirm_offset.max(hold_confirm());
@@ -214,7 +226,8 @@ impl InSyncTracker {
         let is_wanted = |id, slave: &SlaveProgress| {
             let is_member = self.committed_set.contains(id);
             slave.is_within(max_lag, now)
-                && (is_member || slave.is_joining && slave.acked_offset >= self.confirm_offset)
+                && (is_member
+                    || slave.is_joining_sync_state_set && slave.acked_offset >= self.confirm_offset)
         };
         let wanted = self.slaves.iter().filter(|(id, s)| is_wanted(*id, s));
         let wanted: BTreeSet<_> = wanted.map(|(id, _)| *id).chain([self.master]).collect();
@@ -226,7 +239,7 @@ impl InSyncTracker {
     pub(crate) fn is_isolated(&mut self, now: Duration) -> bool {
         let timeout = self.election_timeout.duration();
         let has_lost_slave = self.awaited().any(|slave| !slave.is_within(timeout, now));
-        has_lost_slave && (self.marks(1).lease_until).is_some_and(|end| end + timeout < now)
+        has_lost_slave && (self.marks(1).master_lease_until).is_some_and(|end| end + timeout < now)
     }
 
     /// The current marks. `required` is the least number of in-sync members, with the master.
@@ -244,16 +257,18 @@ impl InSyncTracker {
         self.confirm_offset = self.confirm_offset.max(least.unwrap_or(0));
         let has_enough_in_sync = 1 + self.awaited().count() >= required;
         let by_slaves = self.awaited().map(|slave| slave.lease_confirmed_at).min();
-        let confirmed_at = by_slaves.flatten().max(self.controller_confirmed_at);
+        let confirmed_at = by_slaves
+            .flatten()
+            .max(self.lease_confirmed_by_controller_at);
         ReplicationWatermarks {
             confirm_offset: least.map_or(u64::MAX, |_| self.confirm_offset),
-            replicated_offset: if has_enough_in_sync {
+            min_replicas_acked_offset: if has_enough_in_sync {
                 least.unwrap_or(u64::MAX)
             } else {
                 0
             },
-            has_enough_in_sync,
-            lease_until: confirmed_at.map(|at| at + self.election_timeout.master_lease()),
+            has_enough_in_sync_replicas: has_enough_in_sync,
+            master_lease_until: confirmed_at.map(|at| at + self.election_timeout.master_lease()),
         }
     }
 }
@@ -266,7 +281,7 @@ mod tests {
     fn a_joining_slave_is_awaited_at_once_and_proposed_when_it_has_all_that_was_confirmed() {
         let now = Duration::ZERO;
         let mut tracker =
-            InSyncTracker::new(1, &BTreeSet::from([1]), ElectionTimeout::default(), now);
+            SyncStateSetTracker::new(1, &BTreeSet::from([1]), ElectionTimeout::default(), now);
         assert_eq!(tracker.marks(1).confirm_offset, u64::MAX);
         let slave = tracker.connect(2, 100, 100, now);
         // The master has confirmed more on its own meanwhile.

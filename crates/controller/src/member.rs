@@ -5,14 +5,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use protocol::controller::{
-    BrokerGroupState, ElectionTimeout, ReplicaAddresses, ReplicaHeartbeat,
+    ControllerBrokerGroupState, ElectionTimeout, ReplicaAddresses, ReplicaHeartbeat,
     ReplicaHeartbeatResponse, ReplicaId, ReportedReplicaRole,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::MAX_MEMBERS;
-use crate::epochs::EpochList;
-use crate::in_sync::InSyncTracker;
+use crate::epochs::MasterEpochHistory;
+use crate::in_sync::SyncStateSetTracker;
 
 /// An elected member resigns if it has not begun its epoch after this many election timeouts: its
 /// disk may hang.
@@ -36,7 +36,7 @@ pub struct StoredReplicaState {
 
 /// What a member must do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum AssignedRole {
+pub enum AssignedReplicaRole {
     /// Neither of the others.
     #[default]
     Wait,
@@ -50,78 +50,85 @@ pub enum AssignedRole {
 #[derive(Clone, Debug)]
 pub struct ReplicaFailoverStateMachine {
     /// Its last report. The identity and the activity are kept here.
-    report: ReplicaHeartbeat,
-    stored: StoredReplicaState,
-    epochs: EpochList,
-    state: Option<BrokerGroupState>,
-    successor: Option<ReplicaId>,
+    last_sent_heartbeat: ReplicaHeartbeat,
+    persisted_state: StoredReplicaState,
+    epochs: MasterEpochHistory,
+    broker_group_state: Option<ControllerBrokerGroupState>,
+    switchover_successor: Option<ReplicaId>,
     /// Why the controller has no master for the group, or why its state does not fit this log.
-    problem: Option<String>,
+    no_master_reason: Option<String>,
     /// When it heard of the current epoch, or from its master.
-    master_heard_at: Duration,
+    last_heard_from_master_at: Duration,
     /// The controller may have a report that the master is lost, and may act on it.
     has_reported_master_lost: bool,
     /// When the controller last said that it does not hear the master.
-    master_cut_off_at: Option<Duration>,
-    tracker: Option<InSyncTracker>,
+    controller_lost_master_at: Option<Duration>,
+    sync_state_set_tracker: Option<SyncStateSetTracker>,
 }
 
 impl ReplicaFailoverStateMachine {
     /// A member that starts. Of `identity`, the names, the id, the session, the addresses and the
     /// election timeout count.
-    pub fn new(identity: ReplicaHeartbeat, stored: StoredReplicaState, epochs: EpochList) -> Self {
+    pub fn new(
+        identity: ReplicaHeartbeat,
+        stored: StoredReplicaState,
+        epochs: MasterEpochHistory,
+    ) -> Self {
         Self {
-            report: identity,
-            stored,
+            last_sent_heartbeat: identity,
+            persisted_state: stored,
             epochs,
-            state: None,
-            successor: None,
-            problem: None,
-            master_heard_at: Duration::ZERO,
+            broker_group_state: None,
+            switchover_successor: None,
+            no_master_reason: None,
+            last_heard_from_master_at: Duration::ZERO,
             has_reported_master_lost: false,
-            master_cut_off_at: None,
-            tracker: None,
+            controller_lost_master_at: None,
+            sync_state_set_tracker: None,
         }
     }
 
     /// Its id; 0 until the group has a state that lists it.
     pub fn id(&self) -> ReplicaId {
-        self.report.id
+        self.last_sent_heartbeat.id
     }
 
     /// Its last report, with its current activity.
     pub fn last_report(&self) -> &ReplicaHeartbeat {
-        &self.report
+        &self.last_sent_heartbeat
     }
 
     /// What must be on its volume.
     pub fn stored(&self) -> StoredReplicaState {
-        self.stored
+        self.persisted_state
     }
 
     /// The epochs of its log.
-    pub fn epochs(&self) -> &EpochList {
+    pub fn epochs(&self) -> &MasterEpochHistory {
         &self.epochs
     }
 
     /// The newest state of the group that it has seen.
-    pub fn state(&self) -> Option<&BrokerGroupState> {
-        self.state.as_ref()
+    pub fn state(&self) -> Option<&ControllerBrokerGroupState> {
+        self.broker_group_state.as_ref()
     }
 
     /// The election timeout of the group, or its own while it knows of no master.
     pub fn election_timeout(&self) -> ElectionTimeout {
-        (self.state.as_ref()).map_or(self.report.election_timeout, |state| state.election_timeout)
+        (self.broker_group_state.as_ref())
+            .map_or(self.last_sent_heartbeat.election_timeout, |state| {
+                state.election_timeout
+            })
     }
 
     /// The member for which this master shall resign.
     pub fn successor(&self) -> Option<ReplicaId> {
-        self.successor
+        self.switchover_successor
     }
 
     /// Why it cannot lead or follow, as far as the controller's last response shows.
     pub fn problem(&self) -> Option<&str> {
-        self.problem.as_deref()
+        self.no_master_reason.as_deref()
     }
 
     /// Its next heartbeat. `log` is the part of the log that it has; `total_replicas` is the
@@ -136,44 +143,52 @@ impl ReplicaFailoverStateMachine {
         use ReportedReplicaRole::{
             Following, Leading, MasterRefused, MasterSilent, Resigned, Waiting,
         };
-        let silence = now.saturating_sub(self.master_heard_at);
+        let silence = now.saturating_sub(self.last_heard_from_master_at);
         let timeout = self.election_timeout().duration();
         let is_late = silence >= timeout.mul_f64(BEGIN_EPOCH_TIMEOUTS);
-        if is_late && self.report.activity == Leading && self.tracker.is_none() {
-            self.report.activity = Resigned;
+        if is_late
+            && self.last_sent_heartbeat.activity == Leading
+            && self.sync_state_set_tracker.is_none()
+        {
+            self.last_sent_heartbeat.activity = Resigned;
         }
         let is_silent = silence >= timeout;
-        if is_silent && self.state.is_some() && matches!(self.report.activity, Waiting | Following)
+        if is_silent
+            && self.broker_group_state.is_some()
+            && matches!(self.last_sent_heartbeat.activity, Waiting | Following)
         {
-            self.report.activity = MasterSilent;
+            self.last_sent_heartbeat.activity = MasterSilent;
         }
-        self.has_reported_master_lost |=
-            matches!(self.report.activity, MasterRefused | MasterSilent);
+        self.has_reported_master_lost |= matches!(
+            self.last_sent_heartbeat.activity,
+            MasterRefused | MasterSilent
+        );
         // A store from elsewhere has most likely had a peer, whose log may be longer.
-        let is_foreign = self.stored.log_id.is_none() && !log.is_empty();
+        let is_foreign = self.persisted_state.log_id.is_none() && !log.is_empty();
         let id = usize::try_from(self.id()).unwrap_or(0).min(MAX_MEMBERS);
-        let state = self.state.as_ref();
-        self.report = ReplicaHeartbeat {
-            sequence: self.report.sequence + 1,
+        let state = self.broker_group_state.as_ref();
+        self.last_sent_heartbeat = ReplicaHeartbeat {
+            sequence: self.last_sent_heartbeat.sequence + 1,
             replicas: match total_replicas {
-                0 | 1 => self
-                    .stored
-                    .replica_count
-                    .max(if is_foreign { id.max(2) } else { 1 }),
+                0 | 1 => {
+                    self.persisted_state
+                        .replica_count
+                        .max(if is_foreign { id.max(2) } else { 1 })
+                }
                 configured => configured,
             },
-            log_id: self.stored.log_id,
+            log_id: self.persisted_state.log_id,
             last_epoch: self.epochs.epoch_at(log.end),
             max_phy_offset: if log.is_empty() { 0 } else { log.end },
-            is_trusted: self.stored.is_trusted,
+            is_trusted: self.persisted_state.is_trusted,
             may_lead,
             seen_epoch: state.map_or(self.epochs.highest(), |state| state.epoch),
-            seen_state_version: self.stored.seen_state_version,
-            proposed_in_sync: (self.tracker.as_ref())
+            seen_state_version: self.persisted_state.seen_state_version,
+            proposed_in_sync: (self.sync_state_set_tracker.as_ref())
                 .and_then(|tracker| tracker.proposed_set().cloned()),
-            ..std::mem::take(&mut self.report)
+            ..std::mem::take(&mut self.last_sent_heartbeat)
         };
-        self.report.clone()
+        self.last_sent_heartbeat.clone()
     }
 
     /// Takes the response to the last report, which was sent at `sent_at`.
@@ -186,80 +201,97 @@ impl ReplicaFailoverStateMachine {
     ) {
         use ReportedReplicaRole::{Leading, MasterRefused, MasterSilent, Resigned, Waiting};
         self.has_reported_master_lost = matches!(sent.activity, MasterRefused | MasterSilent);
-        (self.successor, self.problem) = (None, response.problem);
-        self.master_cut_off_at = response.is_master_cut_off.then_some(now);
+        (self.switchover_successor, self.no_master_reason) = (None, response.problem);
+        self.controller_lost_master_at = response.is_master_cut_off.then_some(now);
         let Some(state) = response.state else {
             return;
         };
-        self.report.id = response.id;
-        let is_elected = state.master == self.id() && state.master_session == self.report.session;
-        let is_other_log = self.stored.log_id.is_some_and(|own| own != state.log_id);
+        self.last_sent_heartbeat.id = response.id;
+        let is_elected =
+            state.master == self.id() && state.master_session == self.last_sent_heartbeat.session;
+        let is_other_log = self
+            .persisted_state
+            .log_id
+            .is_some_and(|own| own != state.log_id);
         if is_other_log && sent.max_phy_offset > 0 || state.epoch < self.epochs.highest() {
-            self.problem = Some(
+            self.no_master_reason = Some(
                 "this log is newer than that of the group, or the group's was restored or begun again. It is kept: empty this member's volume to let it join".to_owned(),
             );
             if is_other_log {
-                (self.state, self.tracker, self.report.activity) = (None, None, Waiting);
+                (
+                    self.broker_group_state,
+                    self.sync_state_set_tracker,
+                    self.last_sent_heartbeat.activity,
+                ) = (None, None, Waiting);
             }
             return;
         }
-        let known = self.state.as_ref().map_or((0, 0), |s| (s.epoch, s.version));
+        let known = self
+            .broker_group_state
+            .as_ref()
+            .map_or((0, 0), |s| (s.epoch, s.version));
         if (state.epoch, state.version) < known {
             return;
         }
         if state.epoch > known.0 {
             // It may have cut its log since it reported that it can be trusted.
-            let may_serve = self.stored.is_trusted || !state.election.reason.is_clean();
-            self.report.activity = match (is_elected, may_serve) {
+            let may_serve = self.persisted_state.is_trusted || !state.election.reason.is_clean();
+            self.last_sent_heartbeat.activity = match (is_elected, may_serve) {
                 (true, true) => Leading,
                 (true, false) => Resigned,
                 (false, _) => Waiting,
             };
-            (self.tracker, self.master_heard_at) = (None, now);
+            (self.sync_state_set_tracker, self.last_heard_from_master_at) = (None, now);
         }
-        if let Some(tracker) = &mut self.tracker {
+        if let Some(tracker) = &mut self.sync_state_set_tracker {
             tracker.renew_lease(sent_at);
             if state.version > known.1 {
                 tracker.set_committed(&state.in_sync);
             }
         }
-        self.successor = response.successor.filter(|_| is_elected);
-        (self.stored.replica_count, self.stored.seen_state_version) =
-            (state.members.len(), state.version);
-        self.state = Some(state);
+        self.switchover_successor = response.successor.filter(|_| is_elected);
+        (
+            self.persisted_state.replica_count,
+            self.persisted_state.seen_state_version,
+        ) = (state.members.len(), state.version);
+        self.broker_group_state = Some(state);
     }
 
     /// Takes the state that another member has seen, if it has a later epoch with another master.
     /// A member without the controller can then still follow, and forward its clients.
-    pub fn learn(&mut self, state: BrokerGroupState, now: Duration) {
-        let is_later =
-            |known: &BrokerGroupState| known.log_id == state.log_id && known.epoch < state.epoch;
+    pub fn learn(&mut self, state: ControllerBrokerGroupState, now: Duration) {
+        let is_later = |known: &ControllerBrokerGroupState| {
+            known.log_id == state.log_id && known.epoch < state.epoch
+        };
         if self.state().is_some_and(is_later) && state.master != self.id() {
-            (self.report.activity, self.master_heard_at) = (ReportedReplicaRole::Waiting, now);
-            (self.tracker, self.successor) = (None, None);
-            self.stored.seen_state_version = state.version;
-            self.state = Some(state);
+            (
+                self.last_sent_heartbeat.activity,
+                self.last_heard_from_master_at,
+            ) = (ReportedReplicaRole::Waiting, now);
+            (self.sync_state_set_tracker, self.switchover_successor) = (None, None);
+            self.persisted_state.seen_state_version = state.version;
+            self.broker_group_state = Some(state);
         }
     }
 
     /// Whether this is a master that can confirm nothing, and may have been replaced.
     pub fn is_isolated(&mut self, now: Duration) -> bool {
-        (self.tracker.as_mut()).is_some_and(|tracker| tracker.is_isolated(now))
+        (self.sync_state_set_tracker.as_mut()).is_some_and(|tracker| tracker.is_isolated(now))
     }
 
     /// What it must do now.
-    pub fn assignment(&self) -> AssignedRole {
-        let Some(state) = &self.state else {
-            return AssignedRole::Wait;
+    pub fn assignment(&self) -> AssignedReplicaRole {
+        let Some(state) = &self.broker_group_state else {
+            return AssignedReplicaRole::Wait;
         };
         match state.members.get(&state.master) {
-            _ if self.report.activity == ReportedReplicaRole::Leading => {
-                AssignedRole::Lead(state.epoch)
+            _ if self.last_sent_heartbeat.activity == ReportedReplicaRole::Leading => {
+                AssignedReplicaRole::Lead(state.epoch)
             }
             Some(master) if state.master != self.id() => {
-                AssignedRole::Follow(state.epoch, master.clone())
+                AssignedReplicaRole::Follow(state.epoch, master.clone())
             }
-            _ => AssignedRole::Wait,
+            _ => AssignedReplicaRole::Wait,
         }
     }
 
@@ -267,11 +299,12 @@ impl ReplicaFailoverStateMachine {
     /// caller saves [`Self::epochs`] and [`Self::stored`], and then calls [`Self::lead`]. Returns
     /// false if the assignment has changed.
     pub fn begin_epoch(&mut self, epoch: u64, log: Range<u64>) -> bool {
-        let is_current = self.assignment() == AssignedRole::Lead(epoch);
+        let is_current = self.assignment() == AssignedReplicaRole::Lead(epoch);
         if is_current {
             self.epochs.begin(epoch, log);
-            self.stored.log_id = self.state.as_ref().map(|state| state.log_id);
-            self.stored.is_trusted = true;
+            self.persisted_state.log_id =
+                self.broker_group_state.as_ref().map(|state| state.log_id);
+            self.persisted_state.is_trusted = true;
         }
         is_current
     }
@@ -279,35 +312,39 @@ impl ReplicaFailoverStateMachine {
     /// Lets slaves connect. The master may serve when its confirm mark has reached the beginning of
     /// the epoch.
     pub fn lead(&mut self, epoch: u64, now: Duration) {
-        if let Some(state) = &self.state
-            && self.assignment() == AssignedRole::Lead(epoch)
+        if let Some(state) = &self.broker_group_state
+            && self.assignment() == AssignedReplicaRole::Lead(epoch)
         {
             let mut tracker =
-                InSyncTracker::new(self.id(), &state.in_sync, state.election_timeout, now);
+                SyncStateSetTracker::new(self.id(), &state.in_sync, state.election_timeout, now);
             state
                 .leaving_in_sync
                 .iter()
                 .for_each(|id| tracker.give_up(*id));
-            self.tracker = Some(tracker);
+            self.sync_state_set_tracker = Some(tracker);
         }
     }
 
     /// The epoch in which slaves may connect to this member.
     pub fn leading_epoch(&self) -> Option<u64> {
-        self.tracker.as_ref().and(self.state()).map(|s| s.epoch)
+        self.sync_state_set_tracker
+            .as_ref()
+            .and(self.state())
+            .map(|s| s.epoch)
     }
 
     /// The slaves of this master in this epoch.
-    pub fn tracker(&mut self, epoch: u64) -> Option<&mut InSyncTracker> {
+    pub fn tracker(&mut self, epoch: u64) -> Option<&mut SyncStateSetTracker> {
         let is_current = self.leading_epoch() == Some(epoch);
-        self.tracker.as_mut().filter(|_| is_current)
+        self.sync_state_set_tracker.as_mut().filter(|_| is_current)
     }
 
     /// Whether this is the master of the epoch, and nobody can have replaced it before `time`.
     pub fn has_led_at(&mut self, epoch: u64, time: Duration) -> bool {
         let marks = self.tracker(epoch).map(|tracker| tracker.marks(1));
-        marks
-            .is_some_and(|marks| marks.confirm_offset == u64::MAX || marks.lease_until > Some(time))
+        marks.is_some_and(|marks| {
+            marks.confirm_offset == u64::MAX || marks.master_lease_until > Some(time)
+        })
     }
 
     /// Whether every member that could be elected after this epoch has the log up to `end`.
@@ -321,15 +358,23 @@ impl ReplicaFailoverStateMachine {
     pub fn resign(&mut self, epoch: u64, end: u64) -> bool {
         let is_replicated = self.is_replicated(epoch, end);
         if is_replicated {
-            (self.report.activity, self.tracker) = (ReportedReplicaRole::Resigned, None);
+            (
+                self.last_sent_heartbeat.activity,
+                self.sync_state_set_tracker,
+            ) = (ReportedReplicaRole::Resigned, None);
         }
         is_replicated
     }
 
     /// Up to where this log is equal to the master's. `None` if it comes from elsewhere, where the
     /// same epochs may have had other messages.
-    pub fn common_end(&self, end: u64, master: &EpochList, master_end: u64) -> Option<u64> {
-        let is_same_log = self.stored.log_id == self.state().map(|state| state.log_id);
+    pub fn common_end(
+        &self,
+        end: u64,
+        master: &MasterEpochHistory,
+        master_end: u64,
+    ) -> Option<u64> {
+        let is_same_log = self.persisted_state.log_id == self.state().map(|state| state.log_id);
         let before_epochs = (self.epochs.first_start(end)).min(master.first_start(master_end));
         let common = self.epochs.common_end(end, master, master_end);
         is_same_log.then(|| common.unwrap_or(before_epochs))
@@ -337,44 +382,52 @@ impl ReplicaFailoverStateMachine {
 
     /// On a slave whose log is a beginning of the master's: takes the master's epochs. The caller
     /// saves them and [`Self::stored`] before it copies. Returns false if the epoch is over.
-    pub fn adopt(&mut self, epochs: EpochList) -> bool {
-        let Some(state) = self.state.as_ref().filter(|s| s.epoch == epochs.highest()) else {
+    pub fn adopt(&mut self, epochs: MasterEpochHistory) -> bool {
+        let Some(state) = self
+            .broker_group_state
+            .as_ref()
+            .filter(|s| s.epoch == epochs.highest())
+        else {
             return false;
         };
-        self.stored.is_trusted &= self.stored.log_id == Some(state.log_id);
-        (self.stored.log_id, self.epochs) = (Some(state.log_id), epochs);
+        self.persisted_state.is_trusted &= self.persisted_state.log_id == Some(state.log_id);
+        (self.persisted_state.log_id, self.epochs) = (Some(state.log_id), epochs);
         true
     }
 
     /// Whether messages that the master lacks may be cut off. In a log from elsewhere they may be
     /// acknowledged ones, unless the election has compared it with the master's.
     pub fn may_cut(&self) -> bool {
-        let was_compared = |state: &BrokerGroupState| !state.election.reason.is_clean();
-        self.stored.log_id.is_some() || self.state().is_some_and(was_compared)
+        let was_compared = |state: &ControllerBrokerGroupState| !state.election.reason.is_clean();
+        self.persisted_state.log_id.is_some() || self.state().is_some_and(was_compared)
     }
 
     /// Must be called, and [`Self::stored`] saved, before a cut that may remove confirmed messages.
     pub fn distrust(&mut self) {
-        self.stored.is_trusted = false;
+        self.persisted_state.is_trusted = false;
     }
 
     fn follows(&self, epoch: u64) -> bool {
         let is_current =
-            |state: &BrokerGroupState| state.epoch == epoch && state.master != self.id();
+            |state: &ControllerBrokerGroupState| state.epoch == epoch && state.master != self.id();
         self.state().is_some_and(is_current)
     }
 
     /// Whether the master counts as silent for lack of the controller. Its lease then runs out.
     fn has_given_up_master(&self, now: Duration) -> bool {
         let timeout = self.election_timeout().duration();
-        self.master_cut_off_at.is_some_and(|at| now < at + timeout)
+        self.controller_lost_master_at
+            .is_some_and(|at| now < at + timeout)
     }
 
     /// Notes that the master of this epoch has answered a request, so that a slave that cannot copy
     /// its log does not take it for lost.
     pub fn master_answered(&mut self, epoch: u64, now: Duration) {
         if self.follows(epoch) && !self.has_given_up_master(now) {
-            (self.report.activity, self.master_heard_at) = (ReportedReplicaRole::Waiting, now);
+            (
+                self.last_sent_heartbeat.activity,
+                self.last_heard_from_master_at,
+            ) = (ReportedReplicaRole::Waiting, now);
         }
     }
 
@@ -385,7 +438,10 @@ impl ReplicaFailoverStateMachine {
             return false;
         }
         if self.follows(epoch) {
-            (self.report.activity, self.master_heard_at) = (ReportedReplicaRole::Following, now);
+            (
+                self.last_sent_heartbeat.activity,
+                self.last_heard_from_master_at,
+            ) = (ReportedReplicaRole::Following, now);
         }
         self.follows(epoch) && !self.has_reported_master_lost
     }
@@ -393,13 +449,13 @@ impl ReplicaFailoverStateMachine {
     /// Notes the master's confirm mark on the current connection, and the end of this log.
     pub fn master_confirmed(&mut self, epoch: u64, confirm: u64, end: u64) {
         let is_caught_up = end >= confirm.max(self.epochs.last_start());
-        self.stored.is_trusted |= is_caught_up && self.follows(epoch);
+        self.persisted_state.is_trusted |= is_caught_up && self.follows(epoch);
     }
 
     /// Notes that a connection to the master has ended or failed.
     pub fn master_disconnected(&mut self, epoch: u64, is_refused: bool) {
         if self.follows(epoch) {
-            self.report.activity = if is_refused {
+            self.last_sent_heartbeat.activity = if is_refused {
                 ReportedReplicaRole::MasterRefused
             } else {
                 ReportedReplicaRole::Waiting

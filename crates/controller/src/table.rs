@@ -2,40 +2,40 @@
 
 use std::collections::BTreeMap;
 
-use protocol::controller::BrokerGroupState;
+use protocol::controller::ControllerBrokerGroupState;
 use serde::{Deserialize, Serialize};
 
 /// The content of a Raft entry: it replaces a whole row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct BrokerGroupCompareAndSet {
+pub struct BrokerGroupStateCompareAndSet {
     /// `brokerName`, which is unique among the clusters of a name server.
     #[serde(rename = "group")]
     pub broker_name: String,
     /// The version from which the change was decided; `None` if there was no row.
     pub expected_version: Option<u64>,
     /// `None` deletes the row.
-    pub state: Option<BrokerGroupState>,
+    pub state: Option<ControllerBrokerGroupState>,
 }
 
 /// All rows, by `brokerName`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BrokerGroupTable(BTreeMap<String, BrokerGroupState>);
+pub struct BrokerGroupStateTable(BTreeMap<String, ControllerBrokerGroupState>);
 
-impl BrokerGroupTable {
+impl BrokerGroupStateTable {
     /// The row of a group.
-    pub fn get(&self, group: &str) -> Option<&BrokerGroupState> {
+    pub fn get(&self, group: &str) -> Option<&ControllerBrokerGroupState> {
         self.0.get(group)
     }
 
     /// All rows.
-    pub fn rows(&self) -> impl ExactSizeIterator<Item = &BrokerGroupState> {
+    pub fn rows(&self) -> impl ExactSizeIterator<Item = &ControllerBrokerGroupState> {
         self.0.values()
     }
 
     /// Applies a committed change. Returns false, and does nothing, if the row has changed since
     /// the change was decided.
-    pub fn apply(&mut self, change: BrokerGroupCompareAndSet) -> bool {
+    pub fn apply(&mut self, change: BrokerGroupStateCompareAndSet) -> bool {
         if self.get(&change.broker_name).map(|row| row.version) != change.expected_version {
             return false;
         }

@@ -8,9 +8,9 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 /// at the limit, the oldest of them makes room for a new connection.
 pub struct ConnectionTaskSet {
     tasks: JoinSet<()>,
-    limit: usize,
+    max_connections: usize,
     /// Oldest first. Some of them have ended or identified themselves since.
-    unidentified: VecDeque<(AbortHandle, IsPeerIdentifiedFn)>,
+    unidentified_peer_tasks: VecDeque<(AbortHandle, IsPeerIdentifiedFn)>,
 }
 
 type IsPeerIdentifiedFn = Box<dyn Fn() -> bool + Send>;
@@ -20,8 +20,8 @@ impl ConnectionTaskSet {
     pub fn new(limit: usize) -> Self {
         Self {
             tasks: JoinSet::new(),
-            limit,
-            unidentified: VecDeque::new(),
+            max_connections: limit,
+            unidentified_peer_tasks: VecDeque::new(),
         }
     }
 
@@ -35,16 +35,19 @@ impl ConnectionTaskSet {
         let is_replaceable = |(task, is_identified): &(AbortHandle, IsPeerIdentifiedFn)| {
             !task.is_finished() && !is_identified()
         };
-        if self.tasks.len() >= self.limit {
-            match std::iter::from_fn(|| self.unidentified.pop_front()).find(is_replaceable) {
+        if self.tasks.len() >= self.max_connections {
+            match std::iter::from_fn(|| self.unidentified_peer_tasks.pop_front())
+                .find(is_replaceable)
+            {
                 Some((oldest, _)) => oldest.abort(),
                 None => return false,
             }
-        } else if self.unidentified.len() > 2 * self.tasks.len() {
-            self.unidentified.retain(is_replaceable);
+        } else if self.unidentified_peer_tasks.len() > 2 * self.tasks.len() {
+            self.unidentified_peer_tasks.retain(is_replaceable);
         }
         let task = runtime::task::spawn_in(&mut self.tasks, task);
-        self.unidentified.push_back((task, Box::new(is_identified)));
+        self.unidentified_peer_tasks
+            .push_back((task, Box::new(is_identified)));
         true
     }
 

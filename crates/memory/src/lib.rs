@@ -19,9 +19,9 @@ mod shared;
 use std::time::Duration;
 
 pub use connections::ConnectionTaskSet;
-pub use polls::{LongPollMemoryReservation, SharedLongPollMemory};
+pub use polls::{LongPollMemoryReservation, SharedLongPollReservation};
 pub use pool::{MemoryPool, MemoryReservation};
-pub use shared::SharedBufferInterner;
+pub use shared::SendBufferInterner;
 
 /// A connection may have one buffer of this size in each direction without asking.
 pub const SMALL_BYTES: usize = 16 * 1024;
@@ -50,10 +50,10 @@ pub struct MemoryBudget {
     pub responses: MemoryPool,
     /// What arrives before it is admitted: requests of peers that have yet to authenticate, and the
     /// beginning of gRPC calls that wait for `requests`: 1/8.
-    pub unadmitted_requests: MemoryPool,
+    pub pre_admission_requests: MemoryPool,
     /// Requests that wait for a thread while `requests` has no room: 1/8. Its second half is only
     /// for administrators and other servers.
-    pub reserve: MemoryPool,
+    pub request_overflow: MemoryPool,
     /// The filters of polls, and what else they keep of their requests: 1/4 in addition.
     pub long_polls: MemoryPool,
 }
@@ -65,8 +65,8 @@ impl MemoryBudget {
         Self {
             requests: eighths(3),
             responses: eighths(3),
-            unadmitted_requests: eighths(1),
-            reserve: eighths(1),
+            pre_admission_requests: eighths(1),
+            request_overflow: eighths(1),
             long_polls: eighths(2),
         }
     }
@@ -87,8 +87,8 @@ impl MemoryBudget {
         [
             ("requests", &self.requests),
             ("responses", &self.responses),
-            ("unadmitted", &self.unadmitted_requests),
-            ("reserve", &self.reserve),
+            ("unadmitted", &self.pre_admission_requests),
+            ("reserve", &self.request_overflow),
             ("polls", &self.long_polls),
         ]
     }
@@ -100,8 +100,8 @@ impl MemoryBudget {
         let pools = [
             &self.requests,
             &self.responses,
-            &self.unadmitted_requests,
-            &self.reserve,
+            &self.pre_admission_requests,
+            &self.request_overflow,
         ];
         pools.iter().all(|pool| pool.used() <= pool.limit() / 8)
             && pools.map(MemoryPool::take_was_busy).contains(&true)

@@ -32,16 +32,19 @@ impl MemoryBudget {
 
 /// Memory that polls share. It counts once, for as long as one of them has its reservation.
 #[derive(Debug)]
-pub struct SharedLongPollMemory {
+pub struct SharedLongPollReservation {
     bytes: usize,
-    reserved: Mutex<Weak<MemoryReservation>>,
+    reservation: Mutex<Weak<MemoryReservation>>,
 }
 
-impl SharedLongPollMemory {
+impl SharedLongPollReservation {
     /// So many bytes, which do not count yet.
     pub fn new(bytes: usize) -> Self {
         let reserved = Mutex::default();
-        Self { bytes, reserved }
+        Self {
+            bytes,
+            reservation: reserved,
+        }
     }
 
     /// Its size.
@@ -54,7 +57,7 @@ impl SharedLongPollMemory {
         if self.bytes <= SMALL_POLL_BYTES {
             return Some(LongPollMemoryReservation::default());
         }
-        let mut reserved = self.reserved.lock();
+        let mut reserved = self.reservation.lock();
         if let Some(memory) = reserved.upgrade() {
             return Some(LongPollMemoryReservation(Some(memory)));
         }
@@ -79,7 +82,10 @@ mod tests {
 
     #[test]
     fn shared_memory_counts_once_until_its_last_poll_ends() {
-        let (budget, shared) = (MemoryBudget::new(4 << 20), SharedLongPollMemory::new(5_000));
+        let (budget, shared) = (
+            MemoryBudget::new(4 << 20),
+            SharedLongPollReservation::new(5_000),
+        );
         let [first, second] = [(); 2].map(|()| shared.reserve(&budget).unwrap());
         assert_eq!(budget.long_polls.used(), 5_000);
         drop(first);

@@ -25,22 +25,22 @@ pub struct MemoryPool(Arc<MemoryPoolState>);
 
 #[derive(Debug, Default)]
 struct MemoryPoolState {
-    limit: usize,
-    used: AtomicUsize,
-    waiters: AtomicUsize,
+    limit_bytes: usize,
+    used_bytes: AtomicUsize,
+    waiter_count: AtomicUsize,
     /// The queue of those that wait. Only its holder listens to `freed`.
     waiter_queue: Mutex<()>,
     freed: Notify,
-    was_busy: AtomicBool,
+    was_over_half_full: AtomicBool,
     wait_count: AtomicU64,
-    evictions: AtomicU64,
+    eviction_count: AtomicU64,
 }
 
 impl MemoryPool {
     /// An empty pool.
     pub fn new(limit: usize) -> Self {
         Self(Arc::new(MemoryPoolState {
-            limit,
+            limit_bytes: limit,
             ..MemoryPoolState::default()
         }))
     }
@@ -48,19 +48,19 @@ impl MemoryPool {
     /// The size of the pool.
     #[inline]
     pub fn limit(&self) -> usize {
-        self.0.limit
+        self.0.limit_bytes
     }
 
     /// The sum of all reservations.
     #[inline]
     pub fn used(&self) -> usize {
-        self.0.used.load(Relaxed)
+        self.0.used_bytes.load(Relaxed)
     }
 
     /// Number of tasks in [`MemoryPool::reserve`].
     #[inline]
     pub fn waiting(&self) -> usize {
-        self.0.waiters.load(Relaxed)
+        self.0.waiter_count.load(Relaxed)
     }
 
     /// How often a task had to wait.
@@ -70,12 +70,12 @@ impl MemoryPool {
 
     /// Number of calls of [`MemoryPool::count_eviction`].
     pub fn evictions(&self) -> u64 {
-        self.0.evictions.load(Relaxed)
+        self.0.eviction_count.load(Relaxed)
     }
 
     /// Counts a peer that was disconnected because it held memory of this pool.
     pub fn count_eviction(&self) {
-        self.0.evictions.fetch_add(1, Relaxed);
+        self.0.eviction_count.fetch_add(1, Relaxed);
     }
 
     /// Whether buffers may be kept only because that is faster.
@@ -130,8 +130,8 @@ impl MemoryPool {
             return reservation;
         }
         self.0.wait_count.fetch_add(1, Relaxed);
-        self.0.waiters.fetch_add(1, SeqCst);
-        let _counted = WaiterCountGuard(&self.0.waiters);
+        self.0.waiter_count.fetch_add(1, SeqCst);
+        let _counted = WaiterCountGuard(&self.0.waiter_count);
         let _turn = self.0.waiter_queue.lock().await;
         loop {
             if let Some(reservation) = self.take(bytes, |used| self.fits(used, bytes)) {
@@ -150,7 +150,7 @@ impl MemoryPool {
 
     fn take(&self, bytes: usize, fits: impl Fn(usize) -> bool) -> Option<MemoryReservation> {
         let add = |used| fits(used).then(|| used + bytes);
-        let before = self.0.used.fetch_update(SeqCst, SeqCst, add).ok()?;
+        let before = self.0.used_bytes.fetch_update(SeqCst, SeqCst, add).ok()?;
         self.note_use(before + bytes);
         Some(self.granted(bytes))
     }
@@ -162,12 +162,12 @@ impl MemoryPool {
 
     fn note_use(&self, used: usize) {
         if used > self.limit() / 2 {
-            self.0.was_busy.store(true, Relaxed);
+            self.0.was_over_half_full.store(true, Relaxed);
         }
     }
 
     pub(crate) fn take_was_busy(&self) -> bool {
-        self.0.was_busy.swap(false, Relaxed)
+        self.0.was_over_half_full.swap(false, Relaxed)
     }
 }
 
@@ -207,10 +207,10 @@ impl MemoryReservation {
         if bytes > before {
             let more = bytes - before;
             self.pool
-                .note_use(state.used.fetch_add(more, SeqCst) + more);
+                .note_use(state.used_bytes.fetch_add(more, SeqCst) + more);
         } else if bytes < before {
-            state.used.fetch_sub(before - bytes, SeqCst);
-            if state.waiters.load(SeqCst) > 0 {
+            state.used_bytes.fetch_sub(before - bytes, SeqCst);
+            if state.waiter_count.load(SeqCst) > 0 {
                 state.freed.notify_one();
             }
         }
@@ -230,7 +230,7 @@ impl MemoryReservation {
 
     /// Ties the reservation to a buffer: it ends with the last reference to these bytes.
     pub fn attach(self, buffer: impl AsRef<[u8]> + Send + 'static) -> Bytes {
-        Bytes::from_owner(ReservedBuffer {
+        Bytes::from_owner(BufferWithMemoryReservation {
             buffer,
             _memory: self,
         })
@@ -243,12 +243,12 @@ impl Drop for MemoryReservation {
     }
 }
 
-struct ReservedBuffer<B> {
+struct BufferWithMemoryReservation<B> {
     buffer: B,
     _memory: MemoryReservation,
 }
 
-impl<B: AsRef<[u8]>> AsRef<[u8]> for ReservedBuffer<B> {
+impl<B: AsRef<[u8]>> AsRef<[u8]> for BufferWithMemoryReservation<B> {
     fn as_ref(&self) -> &[u8] {
         self.buffer.as_ref()
     }

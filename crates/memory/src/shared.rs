@@ -12,21 +12,21 @@ use runtime::sync::Mutex;
 /// The key is only a hint: contents are compared, so a key that has come to mean other bytes does
 /// no harm.
 #[derive(Debug, Default)]
-pub struct SharedBufferInterner<K>(Mutex<HashMap<K, Weak<Bytes>>>);
+pub struct SendBufferInterner<K>(Mutex<HashMap<K, Weak<Bytes>>>);
 
-struct SharedBuffer(Arc<Bytes>);
+struct InternedSendBuffer(Arc<Bytes>);
 
-impl AsRef<[u8]> for SharedBuffer {
+impl AsRef<[u8]> for InternedSendBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl<K: Eq + Hash> SharedBufferInterner<K> {
+impl<K: Eq + Hash> SendBufferInterner<K> {
     /// The buffer under this key, if it is still in use and has this content.
     pub fn find(&self, key: &K, content: &[u8]) -> Option<Bytes> {
         let known = self.0.lock().get(key)?.upgrade()?;
-        (**known == *content).then(|| Bytes::from_owner(SharedBuffer(known)))
+        (**known == *content).then(|| Bytes::from_owner(InternedSendBuffer(known)))
     }
 
     /// Offers a buffer to others for as long as the result or one of theirs lives.
@@ -37,7 +37,7 @@ impl<K: Eq + Hash> SharedBufferInterner<K> {
             known.retain(|_, buffer| buffer.strong_count() > 0);
         }
         known.insert(key, Arc::downgrade(&buffer));
-        Bytes::from_owner(SharedBuffer(buffer))
+        Bytes::from_owner(InternedSendBuffer(buffer))
     }
 }
 
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn equal_bytes_are_counted_once_until_their_last_use() {
-        let (pool, shared) = (MemoryPool::new(100), SharedBufferInterner::default());
+        let (pool, shared) = (MemoryPool::new(100), SendBufferInterner::default());
         let first = shared.insert(7, pool.charge(4).attach(*b"text"));
         assert_eq!(shared.find(&7, b"next"), None);
         let second = shared.find(&7, b"text").unwrap();

@@ -204,7 +204,7 @@ impl MessageQueue {
 }
 
 /// A map with message queues as keys. In JSON the keys are objects, or strings that contain an
-/// object, see [`json::JsonQueueKeyStyle`].
+/// object, see [`json::MessageQueueJsonKeyStyle`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct MessageQueueMap<V>(pub BTreeMap<MessageQueue, V>);
 

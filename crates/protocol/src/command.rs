@@ -14,7 +14,7 @@ use super::frame::{
 use super::{LanguageCode, RemotingHeaderView, VERSION, response_code};
 
 /// The parts of a request that its response must repeat.
-pub trait ResponseCorrelation {
+pub trait RequestCorrelationFields {
     /// Request id within a connection, which the response repeats.
     fn opaque(&self) -> i32;
     /// Header format of the request, which the response uses too.
@@ -23,7 +23,7 @@ pub trait ResponseCorrelation {
     fn is_oneway(&self) -> bool;
 }
 
-impl ResponseCorrelation for RemotingCommand {
+impl RequestCorrelationFields for RemotingCommand {
     fn opaque(&self) -> i32 {
         self.opaque
     }
@@ -39,7 +39,7 @@ impl ResponseCorrelation for RemotingCommand {
 
 /// These parts alone, for responses that are sent later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OwnedResponseCorrelation {
+pub struct OwnedRequestCorrelationFields {
     /// Request id within a connection, which the response repeats.
     pub opaque: i32,
     /// Header format of the request, which the response uses too.
@@ -48,7 +48,7 @@ pub struct OwnedResponseCorrelation {
     pub oneway: bool,
 }
 
-impl ResponseCorrelation for OwnedResponseCorrelation {
+impl RequestCorrelationFields for OwnedRequestCorrelationFields {
     fn opaque(&self) -> i32 {
         self.opaque
     }
@@ -176,7 +176,7 @@ impl RemotingCommand {
     /// see [`super::json::to_vec`].
     #[must_use]
     pub fn json_body<T: Serialize>(self, body: &T) -> Self {
-        let text = super::json::to_vec(body, super::json::JsonQueueKeyStyle::Escaped);
+        let text = super::json::to_vec(body, super::json::MessageQueueJsonKeyStyle::Escaped);
         self.with_body(text)
     }
 
@@ -184,7 +184,7 @@ impl RemotingCommand {
     /// oneway request keeps the oneway bit, so that `Connection::send` drops it, whatever a handler
     /// returns.
     #[must_use]
-    pub fn reply_to(mut self, request: &impl ResponseCorrelation) -> Self {
+    pub fn reply_to(mut self, request: &impl RequestCorrelationFields) -> Self {
         self.opaque = request.opaque();
         self.serialize_type = request.serialize_type();
         self.flag = FLAG_RESPONSE | if request.is_oneway() { FLAG_ONEWAY } else { 0 };

@@ -104,7 +104,7 @@ impl fmt::Display for ElectionReason {
 /// The election that began an epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Election {
+pub struct MasterElectionRecord {
     /// Why it was held.
     pub reason: ElectionReason,
     /// The master before it.
@@ -116,7 +116,7 @@ pub struct Election {
 /// What the name servers have agreed on about a broker group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct BrokerGroupState {
+pub struct ControllerBrokerGroupState {
     /// `brokerClusterName`.
     pub cluster: String,
     /// `brokerName`.
@@ -144,7 +144,7 @@ pub struct BrokerGroupState {
     /// All members.
     pub members: BTreeMap<ReplicaId, ReplicaAddresses>,
     /// The election that began this epoch.
-    pub election: Election,
+    pub election: MasterElectionRecord,
 }
 
 /// What a member does in the epoch [`ReplicaHeartbeat::seen_epoch`].
@@ -200,7 +200,7 @@ pub struct ReplicaHeartbeat {
     pub may_lead: bool,
     /// The highest epoch that it knows of.
     pub seen_epoch: u64,
-    /// The newest [`BrokerGroupState::version`] that it has seen.
+    /// The newest [`ControllerBrokerGroupState::version`] that it has seen.
     #[serde(rename = "seenVersion")]
     pub seen_state_version: u64,
     /// What it does.
@@ -217,7 +217,7 @@ pub struct ReplicaHeartbeatResponse {
     /// The id of the member.
     pub id: ReplicaId,
     /// `None` until all members of a new group have reported.
-    pub state: Option<BrokerGroupState>,
+    pub state: Option<ControllerBrokerGroupState>,
     /// The master shall resign, so that this member can be elected.
     pub successor: Option<ReplicaId>,
     /// An in-sync slave may soon be able to succeed the master, so one that stops shall wait.
@@ -249,7 +249,7 @@ pub struct BrokerGroupFailoverStatus {
     #[serde(rename = "group")]
     pub broker_name: String,
     /// `None` until all members of a new group have reported.
-    pub state: Option<BrokerGroupState>,
+    pub state: Option<ControllerBrokerGroupState>,
     /// The members that have reported to this leader.
     pub members: BTreeMap<ReplicaId, ReplicaLiveness>,
     /// Why the group has no master, and the remedy.
@@ -263,7 +263,7 @@ pub struct ReplicaFailoverStatus {
     /// What it tells the controller.
     pub report: ReplicaHeartbeat,
     /// The newest state that it has seen.
-    pub state: Option<BrokerGroupState>,
+    pub state: Option<ControllerBrokerGroupState>,
     /// Whether it serves as master.
     pub is_master: bool,
     /// Whether the controller has answered within the timeout. If not, nobody can be elected.

@@ -125,18 +125,18 @@ pub fn from_fields<'a, H: DeserializeOwned>(
     let fields: BTreeMap<_, _> = fields.collect();
     H::deserialize(MapDeserializer::new(fields.into_iter().map(
         |(field, value)| {
-            let value = ExtFieldValue {
+            let value = ExtFieldValueDeserializer {
                 field: field.clone(),
                 value,
             };
-            (ExtFieldName(field), value)
+            (ExtFieldNameDeserializer(field), value)
         },
     )))
 }
 
-struct ExtFieldName<'a>(Cow<'a, str>);
+struct ExtFieldNameDeserializer<'a>(Cow<'a, str>);
 
-impl<'de> IntoDeserializer<'de, CustomHeaderError> for ExtFieldName<'_> {
+impl<'de> IntoDeserializer<'de, CustomHeaderError> for ExtFieldNameDeserializer<'_> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -144,7 +144,7 @@ impl<'de> IntoDeserializer<'de, CustomHeaderError> for ExtFieldName<'_> {
     }
 }
 
-impl<'de> de::Deserializer<'de> for ExtFieldName<'_> {
+impl<'de> de::Deserializer<'de> for ExtFieldNameDeserializer<'_> {
     type Error = CustomHeaderError;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, CustomHeaderError> {
@@ -157,12 +157,12 @@ impl<'de> de::Deserializer<'de> for ExtFieldName<'_> {
     }
 }
 
-struct ExtFieldValue<'a> {
+struct ExtFieldValueDeserializer<'a> {
     field: Cow<'a, str>,
     value: Cow<'a, str>,
 }
 
-impl ExtFieldValue<'_> {
+impl ExtFieldValueDeserializer<'_> {
     fn invalid(&self) -> CustomHeaderError {
         CustomHeaderError::Invalid {
             field: self.field.clone().into_owned(),
@@ -177,7 +177,7 @@ impl ExtFieldValue<'_> {
     }
 }
 
-impl<'de> IntoDeserializer<'de, CustomHeaderError> for ExtFieldValue<'_> {
+impl<'de> IntoDeserializer<'de, CustomHeaderError> for ExtFieldValueDeserializer<'_> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -193,7 +193,7 @@ macro_rules! ints {
     };
 }
 
-impl<'de> de::Deserializer<'de> for ExtFieldValue<'_> {
+impl<'de> de::Deserializer<'de> for ExtFieldValueDeserializer<'_> {
     type Error = CustomHeaderError;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, CustomHeaderError> {

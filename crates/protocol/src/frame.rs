@@ -156,7 +156,7 @@ pub(super) struct RemotingFrameWriter<'o> {
     out: &'o mut BytesMut,
     frame_start: usize,
     serialize_type: SerializeType,
-    ext_start: usize,
+    ext_fields_start: usize,
     field_count: usize,
 }
 
@@ -211,7 +211,7 @@ impl<'o> RemotingFrameWriter<'o> {
             out,
             frame_start,
             serialize_type,
-            ext_start,
+            ext_fields_start: ext_start,
             field_count: 0,
         }
     }
@@ -275,8 +275,9 @@ impl<'o> RemotingFrameWriter<'o> {
                     .put_slice(if self.field_count == 0 { b"}" } else { b"}}" });
             }
             SerializeType::RocketMq => {
-                let length = (self.out.len() - self.ext_start) as u32;
-                self.out[self.ext_start - 4..self.ext_start].copy_from_slice(&length.to_be_bytes());
+                let length = (self.out.len() - self.ext_fields_start) as u32;
+                self.out[self.ext_fields_start - 4..self.ext_fields_start]
+                    .copy_from_slice(&length.to_be_bytes());
             }
         }
         end_frame(self.out, self.frame_start, self.serialize_type, body_len);

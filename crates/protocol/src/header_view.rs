@@ -83,7 +83,7 @@ pub(super) fn is_quoted(header: &[u8], value: HeaderTextSpan) -> bool {
 /// Positions of everything in a JSON header that can change between two requests of a client.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct JsonHeaderFieldIndex {
-    fields: [[HeaderTextSpan; 2]; MAX_INDEXED_FIELDS],
+    key_and_value_spans: [[HeaderTextSpan; 2]; MAX_INDEXED_FIELDS],
     /// Number of fields. If it is higher than [`MAX_INDEXED_FIELDS`], the index cannot be used.
     field_count: usize,
     /// The opaque.
@@ -93,12 +93,12 @@ pub(super) struct JsonHeaderFieldIndex {
 impl JsonHeaderFieldIndex {
     /// Keys and values of all ext fields; `None` if there are too many.
     pub(super) fn fields(&self) -> Option<&[[HeaderTextSpan; 2]]> {
-        self.fields.get(..self.field_count)
+        self.key_and_value_spans.get(..self.field_count)
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-enum ExtFieldsSource<'a> {
+enum ExtFieldsRepresentation<'a> {
     /// The whole header, and the positions of keys and values in it.
     Indexed {
         header: &'a [u8],
@@ -124,9 +124,9 @@ pub struct RemotingHeaderView<'a> {
     /// Bit set of [`FLAG_RESPONSE`] and [`FLAG_ONEWAY`].
     pub flag: i32,
     remark: Option<EscapedHeaderText<'a>>,
-    ext: ExtFieldsSource<'a>,
+    ext: ExtFieldsRepresentation<'a>,
     /// Set if this is a send that repeats a known one.
-    repetition: Option<SendHeaderCacheHit<'a>>,
+    send_cache_hit: Option<SendHeaderCacheHit<'a>>,
 }
 
 impl<'a> RemotingHeaderView<'a> {
@@ -157,8 +157,8 @@ impl<'a> RemotingHeaderView<'a> {
             Err(error) if serialize_type == SerializeType::Json => error,
             done => return done,
         };
-        let odd: FallbackJsonHeader = json::from_slice(header).map_err(|_| error)?;
-        *strict = json::to_vec(&odd, json::JsonQueueKeyStyle::Escaped);
+        let odd: SlowPathJsonHeader = json::from_slice(header).map_err(|_| error)?;
+        *strict = json::to_vec(&odd, json::MessageQueueJsonKeyStyle::Escaped);
         Self::parse(serialize_type, strict)
     }
 
@@ -211,7 +211,7 @@ impl<'a> RemotingHeaderView<'a> {
     pub(super) fn indexed(self, header: &'a [u8], index: &'a JsonHeaderFieldIndex) -> Self {
         match index.fields() {
             Some(fields) => RemotingHeaderView {
-                ext: ExtFieldsSource::Indexed { header, fields },
+                ext: ExtFieldsRepresentation::Indexed { header, fields },
                 ..self
             },
             None => self,
@@ -227,8 +227,8 @@ impl<'a> RemotingHeaderView<'a> {
             opaque: self.opaque,
             flag: self.flag,
             remark: None,
-            ext: ExtFieldsSource::Json(&[]),
-            repetition: None,
+            ext: ExtFieldsRepresentation::Json(&[]),
+            send_cache_hit: None,
         })
     }
 
@@ -245,8 +245,8 @@ impl<'a> RemotingHeaderView<'a> {
             opaque: 0,
             flag: 0,
             remark: None,
-            ext: ExtFieldsSource::Json(&[]),
-            repetition: None,
+            ext: ExtFieldsRepresentation::Json(&[]),
+            send_cache_hit: None,
         };
         let mut scan = JsonScanner {
             input: header,
@@ -322,8 +322,8 @@ impl<'a> RemotingHeaderView<'a> {
             opaque: int(5),
             flag: int(9),
             remark: (!remark.is_empty()).then_some(EscapedHeaderText::plain(remark)),
-            ext: ExtFieldsSource::Binary(ext),
-            repetition: None,
+            ext: ExtFieldsRepresentation::Binary(ext),
+            send_cache_hit: None,
         })
     }
 }
@@ -332,7 +332,7 @@ impl<'a> RemotingHeaderView<'a> {
 /// this.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct FallbackJsonHeader {
+struct SlowPathJsonHeader {
     code: i32,
     ext_fields: ExtFields,
     flag: i32,
@@ -363,7 +363,7 @@ fn take_short(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
 /// Iterates over the ext fields of a [`RemotingHeaderView`].
 #[derive(Clone, Debug)]
 pub struct ExtFieldsIter<'v, 'a> {
-    source: &'v ExtFieldsSource<'a>,
+    source: &'v ExtFieldsRepresentation<'a>,
     position: usize,
 }
 
@@ -373,12 +373,12 @@ impl<'a> Iterator for ExtFieldsIter<'_, 'a> {
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         match *self.source {
-            ExtFieldsSource::Indexed { header, fields } => {
+            ExtFieldsRepresentation::Indexed { header, fields } => {
                 let [key, value] = fields.get(self.position)?;
                 self.position += 1;
                 Some((key.text(header)?, value.text(header)?))
             }
-            ExtFieldsSource::Json(input) => {
+            ExtFieldsRepresentation::Json(input) => {
                 let mut scan = JsonScanner {
                     input,
                     position: self.position,
@@ -400,7 +400,7 @@ impl<'a> Iterator for ExtFieldsIter<'_, 'a> {
                     }
                 }
             }
-            ExtFieldsSource::Binary(input) => {
+            ExtFieldsRepresentation::Binary(input) => {
                 let rest = input.get(self.position..).filter(|rest| !rest.is_empty())?;
                 let (key, rest) = take_short(rest).ok()?;
                 let (value, rest) = take_long(rest).ok()?;
@@ -629,18 +629,18 @@ impl<'a> JsonScanner<'a> {
     fn ext(
         &mut self,
         index: &mut JsonHeaderFieldIndex,
-    ) -> Result<ExtFieldsSource<'a>, DecodeError> {
+    ) -> Result<ExtFieldsRepresentation<'a>, DecodeError> {
         index.field_count = 0;
         self.skip_whitespace();
         if self.peek() != Some(b'{') {
             return match self.value()? {
-                ScannedJsonValue::Null => Ok(ExtFieldsSource::Json(&[])),
+                ScannedJsonValue::Null => Ok(ExtFieldsRepresentation::Json(&[])),
                 _ => Err(self.error()),
             };
         }
         self.position += 1;
         let start = self.position;
-        let (fields, mut used) = (&mut index.fields, 0);
+        let (fields, mut used) = (&mut index.key_and_value_spans, 0);
         if !self.consume_close(b'}') {
             loop {
                 if let Some(member) = self.compact_member() {
@@ -683,6 +683,8 @@ impl<'a> JsonScanner<'a> {
             ..=MAX_INDEXED_HEADER_LEN => used,
             _ => usize::MAX,
         };
-        Ok(ExtFieldsSource::Json(&self.input[start..self.position - 1]))
+        Ok(ExtFieldsRepresentation::Json(
+            &self.input[start..self.position - 1],
+        ))
     }
 }

@@ -43,7 +43,7 @@ pub enum JsonError {
 
 /// How message queues are written as keys of a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum JsonQueueKeyStyle {
+pub enum MessageQueueJsonKeyStyle {
     /// `{{"brokerName":…}:v}`: the form that Java writes. Java and Go can read it, strict parsers
     /// cannot.
     Raw,
@@ -51,7 +51,7 @@ pub enum JsonQueueKeyStyle {
     Escaped,
 }
 
-impl JsonQueueKeyStyle {
+impl MessageQueueJsonKeyStyle {
     /// The form for a response to a program in this language.
     pub fn for_language(language: LanguageCode) -> Self {
         match language {
@@ -89,7 +89,7 @@ pub fn parse(text: &[u8]) -> Result<Value, JsonError> {
         text,
         position: 0,
         has_references: false,
-        in_key: false,
+        is_inside_object_key: false,
     };
     let mut value = reader.value(0)?;
     reader.skip_whitespace();
@@ -104,10 +104,10 @@ pub fn parse(text: &[u8]) -> Result<Value, JsonError> {
 }
 
 /// Writes compact JSON. Integer keys get quotes, and message queues as keys have the form `style`.
-pub fn to_vec<T: Serialize>(body: &T, style: JsonQueueKeyStyle) -> Vec<u8> {
+pub fn to_vec<T: Serialize>(body: &T, style: MessageQueueJsonKeyStyle) -> Vec<u8> {
     let written = match style {
-        JsonQueueKeyStyle::Escaped => serde_json::to_vec(body),
-        JsonQueueKeyStyle::Raw => serde_json::to_value(body).map(|value| {
+        MessageQueueJsonKeyStyle::Escaped => serde_json::to_vec(body),
+        MessageQueueJsonKeyStyle::Raw => serde_json::to_value(body).map(|value| {
             let mut out = Vec::new();
             write_raw(&value, &mut out);
             out
@@ -246,7 +246,7 @@ struct FastjsonParser<'a> {
     position: usize,
     has_references: bool,
     /// Whether this is inside an object that is a key.
-    in_key: bool,
+    is_inside_object_key: bool,
 }
 
 impl FastjsonParser<'_> {
@@ -350,11 +350,11 @@ impl FastjsonParser<'_> {
     /// Reads an object that is a key, as text. It must not contain further objects as keys, because
     /// each level would double the number of backslashes.
     fn object_key(&mut self, depth: usize) -> Result<String, JsonError> {
-        if std::mem::replace(&mut self.in_key, true) {
+        if std::mem::replace(&mut self.is_inside_object_key, true) {
             return Err(self.error("a plain key"));
         }
         let key = self.object(depth)?.to_string();
-        self.in_key = false;
+        self.is_inside_object_key = false;
         Ok(key)
     }
 

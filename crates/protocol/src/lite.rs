@@ -109,7 +109,7 @@ pub fn expiration(attributes: &BTreeMap<String, String>) -> Option<Duration> {
 
 /// The attributes of a group that consumes lite topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LiteGroupAttributes<'a> {
+pub struct LiteConsumerGroupAttributes<'a> {
     /// See [`BIND_TOPIC`].
     pub parent_topic: &'a str,
     /// Whether [`SUB_MODEL`] is [`EXCLUSIVE`].
@@ -117,14 +117,14 @@ pub struct LiteGroupAttributes<'a> {
     /// See [`WILDCARD`].
     pub is_wildcard: bool,
     /// See [`CLIENT_QUOTA`]; `usize::MAX` for no limit.
-    pub client_quota: usize,
+    pub max_lite_topics_per_client: usize,
     /// See [`RESET_OFFSET_EXCLUSIVE`].
-    pub resets_on_takeover: bool,
+    pub resets_offset_on_takeover: bool,
     /// See [`RESET_OFFSET_UNSUBSCRIBE`].
-    pub resets_on_unsubscribe: bool,
+    pub resets_offset_on_unsubscribe: bool,
 }
 
-impl<'a> LiteGroupAttributes<'a> {
+impl<'a> LiteConsumerGroupAttributes<'a> {
     /// Reads the attributes of a group; `None` if it is bound to no parent.
     pub fn of(attributes: &'a BTreeMap<String, String>) -> Option<Self> {
         let get = |name: &str| attributes.get(name).map(String::as_str);
@@ -135,11 +135,11 @@ impl<'a> LiteGroupAttributes<'a> {
             parent_topic,
             is_exclusive: get(SUB_MODEL) == Some(EXCLUSIVE),
             is_wildcard: get(WILDCARD).is_some(),
-            client_quota: quota.map_or(DEFAULT_CLIENT_QUOTA, |quota| {
+            max_lite_topics_per_client: quota.map_or(DEFAULT_CLIENT_QUOTA, |quota| {
                 usize::try_from(quota).unwrap_or(usize::MAX)
             }),
-            resets_on_takeover: is_true(RESET_OFFSET_EXCLUSIVE),
-            resets_on_unsubscribe: is_true(RESET_OFFSET_UNSUBSCRIBE),
+            resets_offset_on_takeover: is_true(RESET_OFFSET_EXCLUSIVE),
+            resets_offset_on_unsubscribe: is_true(RESET_OFFSET_UNSUBSCRIBE),
         })
     }
 }

@@ -308,7 +308,7 @@ impl<'a> MessageRecordView<'a> {
     pub fn message_id(&self) -> MessageId {
         MessageId {
             host: self.store_host,
-            offset: self.physical_offset,
+            phy_offset: self.physical_offset,
         }
     }
 }
@@ -627,7 +627,7 @@ pub struct MessageId {
     /// Advertised address of the broker that stores the message.
     pub host: SocketAddr,
     /// Byte position of the record in the commit log.
-    pub offset: i64,
+    pub phy_offset: i64,
 }
 
 /// A buffer for any id in text form.
@@ -650,7 +650,7 @@ impl MessageId {
             IpAddr::V6(ip) => put(&ip.octets()),
         }
         put(&i32::from(self.host.port()).to_be_bytes());
-        put(&self.offset.to_be_bytes());
+        put(&self.phy_offset.to_be_bytes());
         std::str::from_utf8(&buffer[..used]).unwrap_or_default()
     }
 
@@ -671,7 +671,7 @@ impl MessageId {
         let mut fields = BigEndianSliceReader(&bytes[..used]);
         Some(Self {
             host: fields.host(used == 28).ok()?,
-            offset: fields.i64().ok()?,
+            phy_offset: fields.i64().ok()?,
         })
     }
 }

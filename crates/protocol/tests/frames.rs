@@ -11,7 +11,7 @@ use flate2::read::GzDecoder;
 use protocol::body::*;
 use protocol::frame::split_frame;
 use protocol::header::*;
-use protocol::json::{self, JsonQueueKeyStyle};
+use protocol::json::{self, MessageQueueJsonKeyStyle};
 use protocol::message::{
     BatchMessage, MessageRecord, batch_messages, push_batch_message, records, sys_flag,
 };
@@ -459,7 +459,10 @@ fn check_body<B: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(
     let place = &frame.place;
     let read: B = json::from_slice(&body).unwrap_or_else(|error| panic!("{place}: {error}"));
     let original = json::parse(&body).unwrap();
-    for style in [JsonQueueKeyStyle::Raw, JsonQueueKeyStyle::Escaped] {
+    for style in [
+        MessageQueueJsonKeyStyle::Raw,
+        MessageQueueJsonKeyStyle::Escaped,
+    ] {
         let written = json::to_vec(&read, style);
         assert_eq!(json::from_slice::<B>(&written).unwrap(), read, "{place}");
         let written = json::parse(&written).unwrap();

@@ -51,7 +51,7 @@ pub struct RaftEntryDescriptor {
     /// Where the frame (its header) begins in the CommitLog.
     pub phy_offset: u64,
     /// Length of the frame in bytes, header included.
-    pub len: u32,
+    pub frame_len: u32,
     /// What the entry holds.
     pub kind: RaftEntryKind,
 }
@@ -59,7 +59,7 @@ pub struct RaftEntryDescriptor {
 impl RaftEntryDescriptor {
     /// Where the frame ends. The next frame begins here, or at the beginning of the next segment.
     pub fn end(&self) -> u64 {
-        self.phy_offset + u64::from(self.len)
+        self.phy_offset + u64::from(self.frame_len)
     }
 }
 
@@ -76,7 +76,7 @@ pub struct RaftLogCompactionPoint {
 }
 
 /// The CommitLog as a Raft log. Only the group's thread calls these methods. At the same time, the
-/// send path can append messages while the [`gate`](super::gate::RaftProposalGate) is open.
+/// send path can append messages while the [`gate`](super::gate::RaftProposalSequencer) is open.
 ///
 /// Invariant: `base().index <= persisted() <= last_index()`.
 ///
@@ -160,7 +160,7 @@ pub trait HardStateStore {
 /// does not forget it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum RaftMemberRecoveryState {
+pub enum RaftMemberDataLossState {
     /// The member has every entry that it ever acknowledged.
     Recovered = 0,
     /// The member has its term and its vote, but it may lack the tail of its log: the machine went
@@ -325,13 +325,13 @@ pub struct HardState {
     /// An index that is committed and applied. `memberships` holds every change up to it.
     pub commit: u64,
     /// Whether the member may vote and acknowledge.
-    pub recovery_state: RaftMemberRecoveryState,
+    pub data_loss_state: RaftMemberDataLossState,
     /// The number of this session. It grows with each start of the member, so that others can tell
     /// messages of an earlier session from those of this one.
-    pub session: u64,
+    pub incarnation: u64,
     /// Configurations, each with the index from which it is in force, in ascending order. The first
     /// one is in force at the beginning of the log.
-    pub memberships: Vec<(u64, Membership)>,
+    pub memberships_by_start_index: Vec<(u64, Membership)>,
 }
 
 const STATE_MAGIC: u32 = 0x5243_4453;
@@ -340,13 +340,15 @@ const STATE_VERSION: u8 = 1;
 impl HardState {
     /// The configuration in force at `index`.
     pub fn conf_at(&self, index: u64) -> Option<&Membership> {
-        let after = self.memberships.partition_point(|(from, _)| *from <= index);
-        Some(&self.memberships[after.checked_sub(1)?].1)
+        let after = self
+            .memberships_by_start_index
+            .partition_point(|(from, _)| *from <= index);
+        Some(&self.memberships_by_start_index[after.checked_sub(1)?].1)
     }
 
     /// The newest configuration, and the index from which it is in force.
     pub fn conf(&self) -> Option<&(u64, Membership)> {
-        self.memberships.last()
+        self.memberships_by_start_index.last()
     }
 
     /// `magic(4) version(1) standing(1) term(8) vote(8) commit(8) session(8) count(4) (from(8)
@@ -354,12 +356,12 @@ impl HardState {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(128);
         out.extend_from_slice(&STATE_MAGIC.to_be_bytes());
-        out.extend_from_slice(&[STATE_VERSION, self.recovery_state as u8]);
-        for n in [self.term, self.vote, self.commit, self.session] {
+        out.extend_from_slice(&[STATE_VERSION, self.data_loss_state as u8]);
+        for n in [self.term, self.vote, self.commit, self.incarnation] {
             out.extend_from_slice(&n.to_be_bytes());
         }
-        out.extend_from_slice(&(self.memberships.len() as u32).to_be_bytes());
-        for (from, conf) in &self.memberships {
+        out.extend_from_slice(&(self.memberships_by_start_index.len() as u32).to_be_bytes());
+        for (from, conf) in &self.memberships_by_start_index {
             out.extend_from_slice(&from.to_be_bytes());
             conf.put(&mut out);
         }
@@ -380,9 +382,9 @@ impl HardState {
             return None;
         }
         let recovery_state = match r.u8()? {
-            0 => RaftMemberRecoveryState::Recovered,
-            1 => RaftMemberRecoveryState::LostTail,
-            2 => RaftMemberRecoveryState::Empty,
+            0 => RaftMemberDataLossState::Recovered,
+            1 => RaftMemberDataLossState::LostTail,
+            2 => RaftMemberDataLossState::Empty,
             _ => return None,
         };
         let (term, vote, commit, session) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?);
@@ -402,9 +404,9 @@ impl HardState {
             term,
             vote,
             commit,
-            recovery_state,
-            session,
-            memberships,
+            data_loss_state: recovery_state,
+            incarnation: session,
+            memberships_by_start_index: memberships,
         })
     }
 }
@@ -465,9 +467,9 @@ mod tests {
             term: 7,
             vote: 2,
             commit: 99,
-            recovery_state: RaftMemberRecoveryState::LostTail,
-            session: 12,
-            memberships: vec![(0, conf), (40, next)],
+            data_loss_state: RaftMemberDataLossState::LostTail,
+            incarnation: 12,
+            memberships_by_start_index: vec![(0, conf), (40, next)],
         }
     }
 

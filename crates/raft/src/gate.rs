@@ -26,43 +26,43 @@ pub struct AssignedRaftTermAndIndex {
     pub index: u64,
     /// Whether this is the only frame that is waiting for the group's thread. The caller then wakes
     /// that thread.
-    pub must_wake_driver: bool,
+    pub must_wake_raft_thread: bool,
 }
 
 /// Gives indices to frames in the order in which they lie in the log, and hands them to the group's
 /// thread.
 ///
-/// [`RaftProposalGate::stamp`] is called under the store's append lock, so frames get indices in
-/// the order of their positions. The group's thread never waits for the append lock while it holds
-/// the lock of the gate.
+/// [`RaftProposalSequencer::stamp`] is called under the store's append lock, so frames get indices
+/// in the order of their positions. The group's thread never waits for the append lock while it
+/// holds the lock of the gate.
 #[derive(Debug)]
-pub struct RaftProposalGate {
-    state: Mutex<RaftProposalGateState>,
-    max_uncommitted: u64,
+pub struct RaftProposalSequencer {
+    state: Mutex<RaftProposalSequencerState>,
+    max_uncommitted_bytes: u64,
 }
 
 #[derive(Debug)]
-struct RaftProposalGateState {
+struct RaftProposalSequencerState {
     closed_reason: Option<RaftProposalRejection>,
     term: u64,
     next_index: u64,
     committed_phy_offset: u64,
-    frames: Vec<RaftEntryDescriptor>,
+    entries_for_raft_thread: Vec<RaftEntryDescriptor>,
 }
 
-impl RaftProposalGate {
+impl RaftProposalSequencer {
     /// Creates a closed gate. At most `max_uncommitted` bytes may be appended and not committed;
     /// the last frame may go beyond that.
     pub fn new(max_uncommitted: u64) -> Self {
         Self {
-            state: Mutex::new(RaftProposalGateState {
+            state: Mutex::new(RaftProposalSequencerState {
                 closed_reason: Some(RaftProposalRejection::NotLeader),
                 term: 0,
                 next_index: 0,
                 committed_phy_offset: 0,
-                frames: Vec::new(),
+                entries_for_raft_thread: Vec::new(),
             }),
-            max_uncommitted,
+            max_uncommitted_bytes: max_uncommitted,
         }
     }
 
@@ -78,8 +78,8 @@ impl RaftProposalGate {
         self.stamp_if(|_, _| true, kind, position, len)
     }
 
-    /// As [`RaftProposalGate::stamp`], for a log that counts its entries itself: it succeeds only
-    /// if the frame gets this index in this term.
+    /// As [`RaftProposalSequencer::stamp`], for a log that counts its entries itself: it succeeds
+    /// only if the frame gets this index in this term.
     pub fn stamp_as(
         &self,
         term: u64,
@@ -105,23 +105,23 @@ impl RaftProposalGate {
         if !fits(state.term, state.next_index) {
             return Err(RaftProposalRejection::NotLeader);
         }
-        if phy_offset.saturating_sub(state.committed_phy_offset) > self.max_uncommitted {
+        if phy_offset.saturating_sub(state.committed_phy_offset) > self.max_uncommitted_bytes {
             return Err(RaftProposalRejection::Full);
         }
         let (term, index) = (state.term, state.next_index);
         state.next_index += 1;
-        let must_wake_driver = state.frames.is_empty();
-        state.frames.push(RaftEntryDescriptor {
+        let must_wake_driver = state.entries_for_raft_thread.is_empty();
+        state.entries_for_raft_thread.push(RaftEntryDescriptor {
             index,
             term,
             phy_offset,
-            len,
+            frame_len: len,
             kind,
         });
         Ok(AssignedRaftTermAndIndex {
             term,
             index,
-            must_wake_driver,
+            must_wake_raft_thread: must_wake_driver,
         })
     }
 
@@ -133,14 +133,14 @@ impl RaftProposalGate {
 
     /// Whether frames are waiting for the group's thread.
     pub fn is_waiting(&self) -> bool {
-        !self.state.lock().frames.is_empty()
+        !self.state.lock().entries_for_raft_thread.is_empty()
     }
 
     /// Opens the gate: the next frames are the entries from `next` on, in this term.
     pub fn open(&self, term: u64, next: u64) {
         let mut state = self.state.lock();
         debug_assert!(
-            state.frames.is_empty(),
+            state.entries_for_raft_thread.is_empty(),
             "frames of an earlier opening were not taken"
         );
         state.closed_reason = None;
@@ -157,7 +157,7 @@ impl RaftProposalGate {
     /// memory for later frames.
     pub fn take(&self, into: &mut Vec<RaftEntryDescriptor>) {
         debug_assert!(into.is_empty());
-        std::mem::swap(&mut self.state.lock().frames, into);
+        std::mem::swap(&mut self.state.lock().entries_for_raft_thread, into);
     }
 
     /// Notes that the log is committed up to this position.
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn frames_get_indices_in_order_while_it_is_open() {
-        let gate = RaftProposalGate::new(1000);
+        let gate = RaftProposalSequencer::new(1000);
         assert_eq!(
             gate.stamp(RaftEntryKind::Records, 0, 10),
             Err(RaftProposalRejection::NotLeader)
@@ -180,14 +180,14 @@ mod tests {
         gate.open(3, 8);
         let first = gate.stamp(RaftEntryKind::Records, 48, 100).unwrap();
         assert_eq!(
-            (first.term, first.index, first.must_wake_driver),
+            (first.term, first.index, first.must_wake_raft_thread),
             (3, 8, true)
         );
         assert!(
             !gate
                 .stamp(RaftEntryKind::Records, 148, 100)
                 .unwrap()
-                .must_wake_driver
+                .must_wake_raft_thread
         );
         gate.close(RaftProposalRejection::Paused);
         assert_eq!(
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn what_waits_to_be_committed_is_bounded() {
-        let gate = RaftProposalGate::new(1000);
+        let gate = RaftProposalSequencer::new(1000);
         gate.open(1, 2);
         assert!(gate.stamp(RaftEntryKind::Records, 1000, 500).is_ok());
         assert_eq!(

@@ -10,9 +10,9 @@ use raft::{RawNode, StateRole};
 
 use crate::entry::{
     HardState, HardStateStore, Membership, RaftEntryDescriptor, RaftEntryLog,
-    RaftMemberRecoveryState, RaftMembershipChange,
+    RaftMemberDataLossState, RaftMembershipChange,
 };
-use crate::gate::{RaftProposalGate, RaftProposalRejection};
+use crate::gate::{RaftProposalRejection, RaftProposalSequencer};
 use crate::message::{APPEND_BYTES, RaftPeerMessage, RaftPeerMessageType};
 use crate::storage::RaftStorage;
 
@@ -26,7 +26,7 @@ mod transfer;
 mod votes;
 
 pub use eligibility::{LeaderIneligibility, stall_timeout};
-use entries::{StagedRaftEntries, watermark};
+use entries::{ReceivedRaftEntries, watermark};
 pub use flow_control::MAX_INFLIGHT_CATCHING_UP;
 use messages::to_raft;
 use transfer::{FIRST_OFFER_TICKS, LeaderTransferState, OFFER_TICKS, PREFER_TICKS};
@@ -69,7 +69,7 @@ pub struct RaftSettings {
     /// Wall clock at the start, from which the session gets its number.
     pub now_ms: u64,
     /// Seed of the random election time-outs.
-    pub seed: u64,
+    pub election_timeout_seed: u64,
 }
 
 /// The role of a member.
@@ -111,22 +111,22 @@ pub struct RaftCommitWatermark {
 
 /// What the caller has to do after a call. Fields that are empty need no action.
 #[derive(Debug, Default)]
-pub struct RaftOutput {
+pub struct RaftPendingActions {
     /// Messages to send, each to its `to`, followed by the frames of its entries. They may be lost,
     /// duplicated or delayed.
     pub messages: Vec<RaftPeerMessage>,
     /// The new end of the committed part, if it moved.
-    pub commit: Option<RaftCommitWatermark>,
+    pub new_commit: Option<RaftCommitWatermark>,
     /// The new role, term or leader. The outcome is unknown to senders that are waiting for a
     /// response in an earlier term.
-    pub role: Option<RaftRoleState>,
+    pub new_role: Option<RaftRoleState>,
     /// The log was emptied, and begins where that of the leader does.
-    pub is_log_reset: bool,
+    pub was_log_reset: bool,
     /// The log was cut at this position. Senders that are waiting for later frames get an error, or
     /// learn that the outcome is unknown.
     pub truncated_phy_offset: Option<u64>,
     /// The new configuration. The caller connects to new members and disconnects removed ones.
-    pub membership: Option<Membership>,
+    pub new_membership: Option<Membership>,
 }
 
 /// Another member, as the leader sees it.
@@ -137,11 +137,11 @@ pub struct RaftPeerStatus {
     /// Whether the member votes.
     pub voter: bool,
     /// The last index that is known to agree and to be persisted there.
-    pub matched: u64,
+    pub match_index: u64,
     /// Whether a message of the member arrived within an election time-out.
-    pub active: bool,
+    pub is_recently_active: bool,
     /// Whether the member may vote and acknowledge.
-    pub recovered: bool,
+    pub may_vote_and_ack: bool,
     /// Whether the member may lead ([`LeaderIneligibility`]).
     pub may_lead: bool,
 }
@@ -154,7 +154,7 @@ pub struct RaftStatus {
     /// The role.
     pub role: RaftRoleState,
     /// Whether the member may vote and acknowledge.
-    pub recovery_state: RaftMemberRecoveryState,
+    pub data_loss_state: RaftMemberDataLossState,
     /// Why this member must not lead, if so.
     pub ineligibility: Option<LeaderIneligibility>,
     /// First index in the log.
@@ -201,7 +201,7 @@ pub enum RaftMemberError {
 
 /// Why the member refuses a request. The member itself continues to work.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RaftRequestError {
+pub enum RaftAdminRequestError {
     /// This member does not lead.
     #[error("this member does not lead the group")]
     NotLeader,
@@ -241,87 +241,87 @@ pub enum RaftRequestError {
 /// do; the log and the state file are written by then.
 pub struct RaftMember<L: RaftEntryLog, F> {
     id: u64,
-    raw: RawNode<RaftStorage<L>>,
+    raw_node: RawNode<RaftStorage<L>>,
     hard_state_store: F,
-    gate: Arc<RaftProposalGate>,
-    out: RaftOutput,
+    proposal_sequencer: Arc<RaftProposalSequencer>,
+    pending_actions: RaftPendingActions,
     preferred_leader: Option<u64>,
     election_timeout: Duration,
     /// Ticks since the start.
-    ticks: u64,
+    ticks_since_start: u64,
     /// The commit index in the saved hard state.
-    saved_commit: u64,
+    saved_commit_index: u64,
     /// Readies whose entries are not persisted: number of the ready and its last index.
-    unpersisted_readies: VecDeque<(u64, u64)>,
+    unpersisted_ready_and_last_index: VecDeque<(u64, u64)>,
     /// Acknowledgements that are sent when their entries are persisted.
-    pending_acks: VecDeque<RaftPeerMessage>,
+    acks_awaiting_persist: VecDeque<RaftPeerMessage>,
     /// Frames taken from the gate, and frames that are proposed but not yet adopted.
-    frames_from_gate: Vec<RaftEntryDescriptor>,
-    proposed: VecDeque<RaftEntryDescriptor>,
+    sequenced_entries_buffer: Vec<RaftEntryDescriptor>,
+    entries_being_proposed: VecDeque<RaftEntryDescriptor>,
     /// The membership change that is being proposed. It is written when the library gives it an
     /// index.
     pending_change: Option<RaftMembershipChange>,
     /// Term of this member's leadership, and the index of its first entry. `None` while it does not
     /// lead.
-    leader_term_and_index: Option<(u64, u64)>,
+    leader_term_and_first_index: Option<(u64, u64)>,
     /// Whether the gate has been opened in this leadership.
-    has_opened_gate: bool,
-    transfer: Option<LeaderTransferState>,
-    next_transfer_tick: u64,
+    has_enabled_proposals: bool,
+    leader_transfer: Option<LeaderTransferState>,
+    next_leader_transfer_tick: u64,
     reported_role: RaftRoleState,
     reported_commit: RaftCommitWatermark,
     votes: VoteTally,
     /// The term in which every voter voted for the leader.
-    unanimous_term: Option<u64>,
+    unanimous_election_term: Option<u64>,
     /// The term in which this member granted its vote since its start, and the candidate.
-    granted_vote: Option<(u64, u64)>,
+    granted_vote_term_and_candidate: Option<(u64, u64)>,
     /// Whether this member knows where its log begins. A member with an empty volume learns it from
     /// the leader.
-    knows_log_base: bool,
+    knows_log_start: bool,
     /// A commit index that the leader read after the start of this member, and the term. For a
     /// member with an empty volume it is the index of an entry that was written after its start.
-    read_index: Option<(u64, u64)>,
+    recovery_read_index_and_term: Option<(u64, u64)>,
     read_index_request_tick: u64,
     /// The tick at which the last message of each other member arrived.
-    last_heard_ticks: BTreeMap<u64, u64>,
+    last_heard_tick_by_peer: BTreeMap<u64, u64>,
     /// Followers that have not responded since the last heartbeat to them.
-    awaited_heartbeats: BTreeSet<u64>,
+    peers_owing_heartbeat_response: BTreeSet<u64>,
     /// The last tick at which a majority of the voters could acknowledge.
     last_quorum_tick: u64,
     /// The newest session of each other member.
-    sessions: BTreeMap<u64, u64>,
+    incarnation_by_peer: BTreeMap<u64, u64>,
     /// Sessions of followers whose progress was already reset.
-    rejoined_sessions: BTreeMap<u64, u64>,
+    rejoined_incarnation_by_peer: BTreeMap<u64, u64>,
     /// For each member with an empty volume: its session, and the index of an entry that is newer
     /// than its start.
-    recovery_barriers: BTreeMap<u64, (u64, u64)>,
+    catch_up_target_by_empty_peer: BTreeMap<u64, (u64, u64)>,
     /// Other members that reported that they may not vote or acknowledge.
     recovering_peers: BTreeSet<u64>,
     /// Other members that reported that they must not lead.
-    ineligible_peers: BTreeSet<u64>,
+    peers_ineligible_to_lead: BTreeSet<u64>,
     /// Whether this member is about to stop.
     is_stopping: bool,
     /// The log counts as full before this tick.
     log_full_until_tick: u64,
     /// The last persisted index, and the last tick at which it moved or was the end of the log.
-    persist_progress: (u64, u64),
+    last_persisted_index_and_tick: (u64, u64),
     /// The tick since which this member must not lead.
-    ineligible_since: Option<u64>,
+    ineligible_to_lead_since_tick: Option<u64>,
     /// The current election time-out in ticks, and the term and role for which it was drawn.
-    random_timeout_ticks: usize,
-    timeout_drawn_for: (u64, StateRole, u64),
+    random_election_timeout_ticks: usize,
+    state_at_last_timeout_draw: (u64, StateRole, u64),
     rng_state: u64,
 }
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Creates a member over its log. `saved` is the content of its state file; without one the
-    /// member begins as [`RaftMemberRecoveryState::Empty`].
+    /// member begins as [`RaftMemberDataLossState::Empty`].
     pub fn new(
         settings: RaftSettings,
         saved: Option<HardState>,
         log: L,
         mut hard_state_store: F,
-        gate: Arc<RaftProposalGate>,
+        gate: Arc<RaftProposalSequencer>,
     ) -> Result<Self, RaftMemberError> {
         let base = log.base();
         let mut hard = match saved {
@@ -330,9 +330,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 term: 0,
                 vote: 0,
                 commit: 0,
-                recovery_state: RaftMemberRecoveryState::Empty,
-                session: 0,
-                memberships: vec![(0, settings.membership.clone())],
+                data_loss_state: RaftMemberDataLossState::Empty,
+                incarnation: 0,
+                memberships_by_start_index: vec![(0, settings.membership.clone())],
             },
             None => {
                 return Err(RaftMemberError::State(
@@ -346,10 +346,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             ));
         }
         if settings.may_have_lost_entries || hard.commit > log.last_index() {
-            hard.recovery_state = hard.recovery_state.max(RaftMemberRecoveryState::LostTail);
+            hard.data_loss_state = hard.data_loss_state.max(RaftMemberDataLossState::LostTail);
         }
         // The number of the session grows also when the clock was set back.
-        hard.session = hard.session.saturating_add(1).max(settings.now_ms);
+        hard.incarnation = hard.incarnation.saturating_add(1).max(settings.now_ms);
         hard.commit = hard.commit.clamp(base.index, log.last_index());
         if log
             .term(log.last_index())
@@ -375,7 +375,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             ..raft::Config::default()
         };
         let knows_log_base =
-            hard.recovery_state != RaftMemberRecoveryState::Empty || log.last_index() > 0;
+            hard.data_loss_state != RaftMemberDataLossState::Empty || log.last_index() > 0;
         let reported_commit = watermark(&log, hard.commit).ok_or(RaftMemberError::State(
             "the last committed entry cannot be read",
         ))?;
@@ -384,23 +384,23 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let storage = RaftStorage::new(log, hard)?;
         let mut member = Self {
             id: settings.id,
-            raw: RawNode::new(&config, storage, &logger())?,
+            raw_node: RawNode::new(&config, storage, &logger())?,
             hard_state_store,
-            gate,
-            out: RaftOutput::default(),
+            proposal_sequencer: gate,
+            pending_actions: RaftPendingActions::default(),
             preferred_leader: settings.preferred_leader,
             election_timeout: settings.election_timeout,
-            ticks: 0,
-            saved_commit,
-            unpersisted_readies: VecDeque::new(),
-            pending_acks: VecDeque::new(),
-            frames_from_gate: Vec::new(),
-            proposed: VecDeque::new(),
+            ticks_since_start: 0,
+            saved_commit_index: saved_commit,
+            unpersisted_ready_and_last_index: VecDeque::new(),
+            acks_awaiting_persist: VecDeque::new(),
+            sequenced_entries_buffer: Vec::new(),
+            entries_being_proposed: VecDeque::new(),
             pending_change: None,
-            leader_term_and_index: None,
-            has_opened_gate: false,
-            transfer: None,
-            next_transfer_tick: 0,
+            leader_term_and_first_index: None,
+            has_enabled_proposals: false,
+            leader_transfer: None,
+            next_leader_transfer_tick: 0,
             reported_role: RaftRoleState {
                 role: RaftRole::Seeking,
                 term,
@@ -408,68 +408,73 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             },
             reported_commit,
             votes: VoteTally::default(),
-            unanimous_term: None,
-            granted_vote: None,
-            knows_log_base,
-            read_index: None,
+            unanimous_election_term: None,
+            granted_vote_term_and_candidate: None,
+            knows_log_start: knows_log_base,
+            recovery_read_index_and_term: None,
             read_index_request_tick: 0,
-            last_heard_ticks: BTreeMap::new(),
-            awaited_heartbeats: BTreeSet::new(),
+            last_heard_tick_by_peer: BTreeMap::new(),
+            peers_owing_heartbeat_response: BTreeSet::new(),
             last_quorum_tick: 0,
-            sessions: BTreeMap::new(),
-            rejoined_sessions: BTreeMap::new(),
-            recovery_barriers: BTreeMap::new(),
+            incarnation_by_peer: BTreeMap::new(),
+            rejoined_incarnation_by_peer: BTreeMap::new(),
+            catch_up_target_by_empty_peer: BTreeMap::new(),
             recovering_peers: BTreeSet::new(),
-            ineligible_peers: BTreeSet::new(),
+            peers_ineligible_to_lead: BTreeSet::new(),
             is_stopping: false,
             log_full_until_tick: 0,
-            persist_progress: (0, 0),
-            ineligible_since: None,
-            random_timeout_ticks: 0,
-            timeout_drawn_for: (0, StateRole::Leader, 0),
-            rng_state: settings.seed ^ settings.id.wrapping_mul(0x9e37_79b9_7f4a_7c15),
+            last_persisted_index_and_tick: (0, 0),
+            ineligible_to_lead_since_tick: None,
+            random_election_timeout_ticks: 0,
+            state_at_last_timeout_draw: (0, StateRole::Leader, 0),
+            rng_state: settings.election_timeout_seed
+                ^ settings.id.wrapping_mul(0x9e37_79b9_7f4a_7c15),
         };
         member.randomize_election_timeout(false);
         Ok(member)
     }
 
     /// Takes what the caller has to do since the last call.
-    pub fn take_output(&mut self) -> RaftOutput {
-        std::mem::take(&mut self.out)
+    pub fn take_output(&mut self) -> RaftPendingActions {
+        std::mem::take(&mut self.pending_actions)
     }
 
     /// The log.
     pub fn log(&self) -> &L {
-        &self.raw.store().log
+        &self.raw_node.store().log
     }
 
     /// The log, for retention. After its base moved, the caller calls [`RaftMember::compacted`].
     pub fn log_mut(&mut self) -> &mut L {
-        &mut self.raw.mut_store().log
+        &mut self.raw_node.mut_store().log
     }
 
     /// The hard state.
     pub fn hard_state(&self) -> &HardState {
-        &self.raw.store().hard_state
+        &self.raw_node.store().hard_state
     }
 
     /// The last index that may be the first entry behind deleted segments. Entries up to here are
     /// not cut and written elsewhere.
     pub fn compactable(&self) -> u64 {
-        self.raw.raft.raft_log.applied.min(self.log().persisted())
+        self.raw_node
+            .raft
+            .raft_log
+            .applied
+            .min(self.log().persisted())
     }
 
     /// Drops the configurations from before the new beginning of the log.
     pub fn compacted(&mut self) -> Result<(), RaftMemberError> {
         let base = self.log().base().index;
-        debug_assert!(base <= self.raw.raft.raft_log.applied);
-        let hard = &mut self.raw.mut_store().hard_state;
+        debug_assert!(base <= self.raw_node.raft.raft_log.applied);
+        let hard = &mut self.raw_node.mut_store().hard_state;
         let needed = hard
-            .memberships
+            .memberships_by_start_index
             .partition_point(|(from, _)| *from <= base)
             .saturating_sub(1);
         if needed > 0 {
-            hard.memberships.drain(..needed);
+            hard.memberships_by_start_index.drain(..needed);
             self.save()?;
         }
         Ok(())
@@ -477,12 +482,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Advances the time by one tick ([`TICK_MS`]).
     pub fn tick(&mut self) -> Result<(), RaftMemberError> {
-        self.ticks += 1;
+        self.ticks_since_start += 1;
         self.watch_progress();
         let held_back = self.is_held_back();
-        let raft = &mut self.raw.raft;
+        let raft = &mut self.raw_node.raft;
         let leads = raft.state == StateRole::Leader;
-        let about_to_campaign = !leads && raft.election_elapsed + 1 >= self.random_timeout_ticks;
+        let about_to_campaign =
+            !leads && raft.election_elapsed + 1 >= self.random_election_timeout_ticks;
         let fired = if about_to_campaign && held_back {
             // The lease of the old leader must end all the same.
             raft.election_elapsed += 1;
@@ -492,14 +498,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             }
             false
         } else {
-            self.raw.tick() && !leads
+            self.raw_node.tick() && !leads
         };
         self.randomize_election_timeout(fired);
         self.advance(None)?;
         self.step_down_without_recovered_quorum()?;
         self.step_down_if_ineligible()?;
         self.follow_up()?;
-        if self.raw.raft.raft_log.applied >= self.saved_commit + SAVE_ENTRIES {
+        if self.raw_node.raft.raft_log.applied >= self.saved_commit_index + SAVE_ENTRIES {
             self.save()?;
         }
         Ok(())
@@ -508,8 +514,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Handles a message and the frames of its entries, which follow each other. A message that no
     /// correct member sends is dropped, as if it had been lost.
     pub fn step(&mut self, mut m: RaftPeerMessage, frames: &[u8]) -> Result<(), RaftMemberError> {
-        if m.to == self.id && m.from != self.id && m.to_session > self.session() {
-            self.bump_session(m.to_session)?;
+        if m.to == self.id && m.from != self.id && m.to_incarnation > self.session() {
+            self.bump_session(m.to_incarnation)?;
         }
         if !self.admit(&mut m, frames) {
             return Ok(());
@@ -520,16 +526,19 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                  empty its volume, and it copies the group's log",
             ));
         }
-        let is_to_leader = self.leader_term_and_index.is_some() && m.term == self.raw.raft.term;
+        let is_to_leader =
+            self.leader_term_and_first_index.is_some() && m.term == self.raw_node.raft.term;
         match m.kind {
             RaftPeerMessageType::Rejoin => self.rejoin(&m)?,
             RaftPeerMessageType::RejoinResponse => {
-                if m.context == self.rejoin_context() && m.term == self.raw.raft.term {
-                    self.read_index = Some((m.index, m.term));
+                if m.context == self.rejoin_context() && m.term == self.raw_node.raft.term {
+                    self.recovery_read_index_and_term = Some((m.index, m.term));
                 }
             }
             RaftPeerMessageType::Snapshot
-                if m.snapshot.as_ref().is_some_and(|s| s.base.index == 0) =>
+                if m.snapshot
+                    .as_ref()
+                    .is_some_and(|s| s.compaction_point.index == 0) =>
             {
                 self.place(&m)?;
             }
@@ -552,15 +561,15 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 let (from, term, all_voted) = (m.from, m.term, m.elected_unanimously);
                 let snapshot = m.snapshot.take();
                 self.step_raft(to_raft(m, &staged, snapshot.as_deref()))?;
-                if heard && all_voted && term == self.raw.raft.term {
-                    self.unanimous_term = Some(term);
+                if heard && all_voted && term == self.raw_node.raft.term {
+                    self.unanimous_election_term = Some(term);
                 }
-                self.advance(Some(StagedRaftEntries {
+                self.advance(Some(ReceivedRaftEntries {
                     entries: &staged,
                     frames,
                     snapshot: snapshot.as_deref(),
                 }))?;
-                if heard && from == self.raw.raft.leader_id {
+                if heard && from == self.raw_node.raft.leader_id {
                     self.request_rejoin();
                 }
             }
@@ -578,10 +587,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// The state of a member, for operators and metrics.
     pub fn status(&self) -> RaftStatus {
-        let raft = &self.raw.raft;
-        let store = self.raw.store();
+        let raft = &self.raw_node.raft;
+        let store = self.raw_node.store();
         let mut peers: Vec<RaftPeerStatus> = Vec::new();
-        if self.leader_term_and_index.is_some() {
+        if self.leader_term_and_first_index.is_some() {
             peers.extend(
                 raft.prs()
                     .iter()
@@ -589,10 +598,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                     .map(|(&id, p)| RaftPeerStatus {
                         id,
                         voter: raft.prs().conf().voters().contains(id),
-                        matched: p.matched,
-                        active: self.active(id),
-                        recovered: !self.recovering_peers.contains(&id),
-                        may_lead: !self.ineligible_peers.contains(&id),
+                        match_index: p.matched,
+                        is_recently_active: self.active(id),
+                        may_vote_and_ack: !self.recovering_peers.contains(&id),
+                        may_lead: !self.peers_ineligible_to_lead.contains(&id),
                     }),
             );
             peers.sort_unstable_by_key(|m| m.id);
@@ -600,7 +609,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         RaftStatus {
             id: self.id,
             role: self.role(),
-            recovery_state: store.hard_state.recovery_state,
+            data_loss_state: store.hard_state.data_loss_state,
             ineligibility: self.ineligibility(),
             first_index: store.log.base().index + 1,
             last_index: store.log.last_index(),
@@ -614,17 +623,17 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Number of entries that the library keeps in memory. It is limited even if the disk hangs.
     pub fn unstable(&self) -> usize {
-        self.raw.raft.raft_log.unstable.entries.len()
+        self.raw_node.raft.raft_log.unstable.entries.len()
     }
 
     /// The role, the term and the leader.
     pub fn role(&self) -> RaftRoleState {
-        let raft = &self.raw.raft;
+        let raft = &self.raw_node.raft;
         let leader = (raft.leader_id != 0).then_some(raft.leader_id);
-        let role = match (self.leader_term_and_index, leader) {
-            (Some(_), _) if self.has_opened_gate => RaftRole::Leading,
+        let role = match (self.leader_term_and_first_index, leader) {
+            (Some(_), _) if self.has_enabled_proposals => RaftRole::Leading,
             (Some(_), _) => RaftRole::Elected,
-            _ if self.knows_log_base && !self.conf().contains(self.id) => RaftRole::Removed,
+            _ if self.knows_log_start && !self.conf().contains(self.id) => RaftRole::Removed,
             (None, Some(_)) => RaftRole::Following,
             (None, None) => RaftRole::Seeking,
         };
@@ -641,29 +650,29 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Whether a message of this member arrived within an election time-out.
     fn active(&self, id: u64) -> bool {
-        let since = self.ticks.saturating_sub(self.election_ticks());
-        self.last_heard_ticks
+        let since = self.ticks_since_start.saturating_sub(self.election_ticks());
+        self.last_heard_tick_by_peer
             .get(&id)
             .is_some_and(|&at| at >= since)
     }
 
-    fn standing(&self) -> RaftMemberRecoveryState {
-        self.raw.store().hard_state.recovery_state
+    fn standing(&self) -> RaftMemberDataLossState {
+        self.raw_node.store().hard_state.data_loss_state
     }
 
     fn sound(&self) -> bool {
-        self.standing() == RaftMemberRecoveryState::Recovered
+        self.standing() == RaftMemberDataLossState::Recovered
     }
 
     /// Saves the hard state: term, vote and commit index are durable when this returns.
     fn save(&mut self) -> Result<(), RaftMemberError> {
-        let raft = &self.raw.raft;
+        let raft = &self.raw_node.raft;
         let (term, vote, applied) = (raft.term, raft.vote, raft.raft_log.applied);
-        let hard = &mut self.raw.mut_store().hard_state;
+        let hard = &mut self.raw_node.mut_store().hard_state;
         hard.term = term;
         hard.vote = vote;
         hard.commit = hard.commit.max(applied);
-        self.saved_commit = hard.commit;
+        self.saved_commit_index = hard.commit;
         self.hard_state_store.save(hard)?;
         Ok(())
     }
@@ -679,35 +688,36 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Hands a message to the library. For some messages it returns an error that only means that
     /// they were dropped.
     fn step_raft(&mut self, m: Message) -> Result<(), RaftMemberError> {
-        match self.raw.step(m) {
+        match self.raw_node.step(m) {
             Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => Ok(()),
             Err(e) => Err(e.into()),
         }
     }
 
     fn session(&self) -> u64 {
-        self.raw.store().hard_state.session
+        self.raw_node.store().hard_state.incarnation
     }
 
     fn open_gate(&mut self) {
         let next = self.log().last_index() + 1;
-        self.gate.committed(self.reported_commit.end_phy_offset);
-        self.gate.open(self.raw.raft.term, next);
+        self.proposal_sequencer
+            .committed(self.reported_commit.end_phy_offset);
+        self.proposal_sequencer.open(self.raw_node.raft.term, next);
     }
 
     /// Carries out everything that the library has ready, in the order that Raft demands: state,
     /// log, then messages.
     fn advance(
         &mut self,
-        mut staged: Option<StagedRaftEntries<'_>>,
+        mut staged: Option<ReceivedRaftEntries<'_>>,
     ) -> Result<(), RaftMemberError> {
         self.advance_persisted();
-        while self.raw.has_ready() {
-            let mut ready = self.raw.ready();
+        while self.raw_node.has_ready() {
+            let mut ready = self.raw_node.ready();
             self.randomize_election_timeout(false);
             self.check_leadership()?;
             if let Some(hard) = ready.hs() {
-                let saved = &self.raw.store().hard_state;
+                let saved = &self.raw_node.store().hard_state;
                 if hard.term != saved.term || hard.vote != saved.vote {
                     self.save()?;
                 }
@@ -723,19 +733,20 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             let entries = ready.take_entries();
             if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
                 self.write(first.index, &entries, staged.take())?;
-                self.unpersisted_readies
+                self.unpersisted_ready_and_last_index
                     .push_back((ready.number(), last.index));
             } else {
-                self.unpersisted_readies.push_back((ready.number(), 0));
+                self.unpersisted_ready_and_last_index
+                    .push_back((ready.number(), 0));
             }
             let mut messages = ready.take_messages();
             messages.append(&mut ready.take_persisted_messages());
             let committed = ready.take_committed_entries();
-            self.raw.advance_append_async(ready);
+            self.raw_node.advance_append_async(ready);
             if began_anew {
                 self.advance_persisted();
                 let base = self.log().base().index;
-                self.raw.advance_apply_to(base);
+                self.raw_node.advance_apply_to(base);
             }
             self.check_recovery()?;
             for m in messages {
@@ -753,24 +764,24 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     fn advance_persisted(&mut self) {
         let persisted = self.log().persisted();
         let mut number = None;
-        while let Some(&(n, last)) = self.unpersisted_readies.front() {
+        while let Some(&(n, last)) = self.unpersisted_ready_and_last_index.front() {
             if last > persisted {
                 break;
             }
             number = Some(n);
-            self.unpersisted_readies.pop_front();
+            self.unpersisted_ready_and_last_index.pop_front();
         }
         if let Some(number) = number {
-            self.raw.on_persist_ready(number);
+            self.raw_node.on_persist_ready(number);
         }
         // Acknowledgements are nearly in index order; one queued behind a higher index waits until
         // that index is on disk.
         while self
-            .pending_acks
+            .acks_awaiting_persist
             .front()
             .is_some_and(|m| m.index <= persisted)
         {
-            if let Some(m) = self.pending_acks.pop_front() {
+            if let Some(m) = self.acks_awaiting_persist.pop_front() {
                 self.send(m);
             }
         }
@@ -778,32 +789,38 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Follows a change of the leadership. The gate is open only to the leader of the term.
     fn check_leadership(&mut self) -> Result<(), RaftMemberError> {
-        let raft = &self.raw.raft;
+        let raft = &self.raw_node.raft;
         let leads = raft.state == StateRole::Leader;
-        if let Some((term, _)) = self.leader_term_and_index
+        if let Some((term, _)) = self.leader_term_and_first_index
             && (!leads || raft.term != term)
         {
-            self.leader_term_and_index = None;
-            self.has_opened_gate = false;
-            self.transfer = None;
-            self.awaited_heartbeats.clear();
-            self.rejoined_sessions.clear();
-            self.recovery_barriers.clear();
-            self.gate.close(RaftProposalRejection::NotLeader);
-            let proposed: Vec<RaftEntryDescriptor> = self.proposed.drain(..).collect();
+            self.leader_term_and_first_index = None;
+            self.has_enabled_proposals = false;
+            self.leader_transfer = None;
+            self.peers_owing_heartbeat_response.clear();
+            self.rejoined_incarnation_by_peer.clear();
+            self.catch_up_target_by_empty_peer.clear();
+            self.proposal_sequencer
+                .close(RaftProposalRejection::NotLeader);
+            let proposed: Vec<RaftEntryDescriptor> =
+                self.entries_being_proposed.drain(..).collect();
             self.drop_frames(&proposed)?;
         }
-        if leads && self.leader_term_and_index.is_none() {
+        if leads && self.leader_term_and_first_index.is_none() {
             // The leader's first entry follows everything in its log.
-            self.leader_term_and_index = Some((self.raw.raft.term, self.log().last_index() + 1));
-            (self.next_transfer_tick, self.ineligible_since) = match self.ineligible_since {
-                None => (self.ticks + FIRST_OFFER_TICKS, None),
+            self.leader_term_and_first_index =
+                Some((self.raw_node.raft.term, self.log().last_index() + 1));
+            (
+                self.next_leader_transfer_tick,
+                self.ineligible_to_lead_since_tick,
+            ) = match self.ineligible_to_lead_since_tick {
+                None => (self.ticks_since_start + FIRST_OFFER_TICKS, None),
                 // It was elected although it must not lead, mostly because no other member could
                 // be.
-                Some(_) => (self.ticks, Some(self.ticks)),
+                Some(_) => (self.ticks_since_start, Some(self.ticks_since_start)),
             };
-            if self.raw.raft.prs().is_singleton() {
-                self.unanimous_term = Some(self.raw.raft.term);
+            if self.raw_node.raft.prs().is_singleton() {
+                self.unanimous_election_term = Some(self.raw_node.raft.term);
             }
             if !self.sound() {
                 // A member that may not acknowledge is elected only if all voters voted for it, so
@@ -817,46 +834,50 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Ends every call: standing, gate and leadership transfer.
     fn follow_up(&mut self) -> Result<(), RaftMemberError> {
         self.check_recovery()?;
-        let Some((_, first)) = self.leader_term_and_index else {
+        let Some((_, first)) = self.leader_term_and_first_index else {
             self.report_changes();
             return Ok(());
         };
-        let committed = self.raw.raft.raft_log.committed;
-        if !self.has_opened_gate && committed >= first {
-            self.has_opened_gate = true;
+        let committed = self.raw_node.raft.raft_log.committed;
+        if !self.has_enabled_proposals && committed >= first {
+            self.has_enabled_proposals = true;
             self.report_changes();
             self.open_gate();
         }
-        match self.transfer {
+        match self.leader_transfer {
             Some(LeaderTransferState::Draining { to, until }) => {
                 // Frames that got an index before the gate was closed.
                 self.propose_frames()?;
-                let last = self.raw.raft.raft_log.last_index();
-                let matched = self.raw.raft.prs().get(to).map_or(0, |p| p.matched);
-                let committed = self.raw.raft.raft_log.committed;
-                if self.leader_term_and_index.is_some() && committed == last && matched == last {
-                    self.raw.transfer_leader(to);
-                    let until = self.ticks + self.takeover_ticks();
-                    self.transfer = Some(LeaderTransferState::Asked { until });
+                let last = self.raw_node.raft.raft_log.last_index();
+                let matched = self.raw_node.raft.prs().get(to).map_or(0, |p| p.matched);
+                let committed = self.raw_node.raft.raft_log.committed;
+                if self.leader_term_and_first_index.is_some()
+                    && committed == last
+                    && matched == last
+                {
+                    self.raw_node.transfer_leader(to);
+                    let until = self.ticks_since_start + self.takeover_ticks();
+                    self.leader_transfer = Some(LeaderTransferState::Asked { until });
                     self.advance(None)?;
-                } else if self.ticks >= until {
+                } else if self.ticks_since_start >= until {
                     self.end_transfer();
                 }
             }
-            Some(LeaderTransferState::Asked { until }) if self.ticks >= until => {
+            Some(LeaderTransferState::Asked { until }) if self.ticks_since_start >= until => {
                 self.end_transfer()
             }
             Some(LeaderTransferState::Asked { .. }) => {}
             None => {
-                let due = self.has_opened_gate && self.ticks >= self.next_transfer_tick;
+                let due = self.has_enabled_proposals
+                    && self.ticks_since_start >= self.next_leader_transfer_tick;
                 if let Some(to) = self.transferee().filter(|_| due) {
                     let taken = self.transfer(to).is_ok();
-                    let again = if taken && self.ineligible_since.is_none() {
+                    let again = if taken && self.ineligible_to_lead_since_tick.is_none() {
                         PREFER_TICKS
                     } else {
                         OFFER_TICKS
                     };
-                    self.next_transfer_tick = self.ticks + again;
+                    self.next_leader_transfer_tick = self.ticks_since_start + again;
                     if taken {
                         return self.follow_up();
                     }
@@ -872,17 +893,17 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let role = self.role();
         if role != self.reported_role {
             self.reported_role = role;
-            self.out.role = Some(role);
+            self.pending_actions.new_role = Some(role);
         }
-        let committed = self.raw.raft.raft_log.committed;
+        let committed = self.raw_node.raft.raft_log.committed;
         // If the entry cannot be read, the next call tries again.
         if committed > self.reported_commit.index
             && let Some(now) = watermark(self.log(), committed)
         {
             debug_assert!(now.end_phy_offset >= self.reported_commit.end_phy_offset);
             self.reported_commit = now;
-            self.out.commit = Some(now);
-            self.gate.committed(now.end_phy_offset);
+            self.pending_actions.new_commit = Some(now);
+            self.proposal_sequencer.committed(now.end_phy_offset);
         }
     }
 }

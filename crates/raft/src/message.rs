@@ -81,7 +81,7 @@ impl RaftPeerMessageType {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftSnapshot {
     /// The point before the leader's first entry.
-    pub base: RaftLogCompactionPoint,
+    pub compaction_point: RaftLogCompactionPoint,
     /// The configuration in force there.
     pub membership: Membership,
 }
@@ -96,10 +96,10 @@ pub struct RaftPeerMessage {
     /// The receiver.
     pub to: u64,
     /// The session of the sender ([`super::entry::HardState`]).
-    pub session: u64,
+    pub from_incarnation: u64,
     /// The session of the receiver, as far as the sender knows; 0 if the sender never got a message
     /// from it.
-    pub to_session: u64,
+    pub to_incarnation: u64,
     /// The sender's term. In a pre-vote it is the term that the sender would campaign for.
     pub term: u64,
     /// Term of the entry at `index`.
@@ -117,12 +117,12 @@ pub struct RaftPeerMessage {
     pub reject_hint: u64,
     /// The leader was elected by every voter.
     pub elected_unanimously: bool,
-    /// The sender may not vote or acknowledge ([`super::entry::RaftMemberRecoveryState`]).
-    pub is_recovering: bool,
+    /// The sender may not vote or acknowledge ([`super::entry::RaftMemberDataLossState`]).
+    pub is_sender_recovering: bool,
     /// The sender began with an empty volume, so it has forgotten its votes too.
-    pub started_empty: bool,
+    pub sender_started_with_empty_disk: bool,
     /// The sender must not lead now ([`super::member::LeaderIneligibility`]).
-    pub is_ineligible: bool,
+    pub is_sender_ineligible_to_lead: bool,
     /// The receiver sends this back unchanged. It has at most [`MAX_CONTEXT`] bytes.
     pub context: Vec<u8>,
     /// Only in a message of the type [`RaftPeerMessageType::Snapshot`].
@@ -138,8 +138,8 @@ impl RaftPeerMessage {
             kind,
             from,
             to,
-            session: 0,
-            to_session: 0,
+            from_incarnation: 0,
+            to_incarnation: 0,
             term: 0,
             log_term: 0,
             index: 0,
@@ -148,9 +148,9 @@ impl RaftPeerMessage {
             reject: false,
             reject_hint: 0,
             elected_unanimously: false,
-            is_recovering: false,
-            started_empty: false,
-            is_ineligible: false,
+            is_sender_recovering: false,
+            sender_started_with_empty_disk: false,
+            is_sender_ineligible_to_lead: false,
             context: Vec::new(),
             snapshot: None,
             entries: Vec::new(),
@@ -159,7 +159,7 @@ impl RaftPeerMessage {
 
     /// Bytes of the frames that follow the message.
     pub fn frames_len(&self) -> u64 {
-        self.entries.iter().map(|e| u64::from(e.len)).sum()
+        self.entries.iter().map(|e| u64::from(e.frame_len)).sum()
     }
 
     /// `version type flags from to session to_session term log_term index commit commit_term
@@ -168,16 +168,16 @@ impl RaftPeerMessage {
     pub fn encode(&self, out: &mut Vec<u8>) {
         let flags = u8::from(self.reject)
             | u8::from(self.elected_unanimously) << 1
-            | u8::from(self.is_recovering) << 2
-            | u8::from(self.started_empty) << 3
+            | u8::from(self.is_sender_recovering) << 2
+            | u8::from(self.sender_started_with_empty_disk) << 3
             | u8::from(self.snapshot.is_some()) << 4
-            | u8::from(self.is_ineligible) << 5;
+            | u8::from(self.is_sender_ineligible_to_lead) << 5;
         out.extend_from_slice(&[VERSION, self.kind as u8, flags]);
         for n in [
             self.from,
             self.to,
-            self.session,
-            self.to_session,
+            self.from_incarnation,
+            self.to_incarnation,
             self.term,
             self.log_term,
             self.index,
@@ -191,9 +191,9 @@ impl RaftPeerMessage {
         out.extend_from_slice(&self.context);
         if let Some(snapshot) = &self.snapshot {
             for n in [
-                snapshot.base.index,
-                snapshot.base.term,
-                snapshot.base.phy_offset,
+                snapshot.compaction_point.index,
+                snapshot.compaction_point.term,
+                snapshot.compaction_point.phy_offset,
             ] {
                 out.extend_from_slice(&n.to_be_bytes());
             }
@@ -203,7 +203,7 @@ impl RaftPeerMessage {
         for e in &self.entries {
             out.extend_from_slice(&e.term.to_be_bytes());
             out.extend_from_slice(&e.phy_offset.to_be_bytes());
-            out.extend_from_slice(&e.len.to_be_bytes());
+            out.extend_from_slice(&e.frame_len.to_be_bytes());
             out.push(e.kind as u8);
         }
     }
@@ -221,8 +221,8 @@ impl RaftPeerMessage {
             return None;
         }
         let mut m = Self::new(kind, r.u64()?, r.u64()?);
-        m.session = r.u64()?;
-        m.to_session = r.u64()?;
+        m.from_incarnation = r.u64()?;
+        m.to_incarnation = r.u64()?;
         m.term = r.u64()?;
         m.log_term = r.u64()?;
         m.index = r.u64()?;
@@ -231,9 +231,9 @@ impl RaftPeerMessage {
         m.reject_hint = r.u64()?;
         m.reject = flags & 1 != 0;
         m.elected_unanimously = flags & 2 != 0;
-        m.is_recovering = flags & 4 != 0;
-        m.started_empty = flags & 8 != 0;
-        m.is_ineligible = flags & 32 != 0;
+        m.is_sender_recovering = flags & 4 != 0;
+        m.sender_started_with_empty_disk = flags & 8 != 0;
+        m.is_sender_ineligible_to_lead = flags & 32 != 0;
         let context = r.u8()? as usize;
         if m.from == 0 || m.to == 0 || m.term == 0 || context > MAX_CONTEXT {
             return None;
@@ -250,7 +250,10 @@ impl RaftPeerMessage {
                 phy_offset: r.u64()?,
             };
             let membership = Membership::take(&mut r)?;
-            m.snapshot = Some(Box::new(RaftSnapshot { base, membership }));
+            m.snapshot = Some(Box::new(RaftSnapshot {
+                compaction_point: base,
+                membership,
+            }));
         }
         let count = r.u32()? as usize;
         if count > MAX_ENTRIES || (count > 0 && kind != RaftPeerMessageType::Append) {
@@ -267,15 +270,18 @@ impl RaftPeerMessage {
                 index: m.index + 1 + i as u64,
                 term: r.u64()?,
                 phy_offset: r.u64()?,
-                len: r.u32()?,
+                frame_len: r.u32()?,
                 kind: RaftEntryKind::from_u8(r.u8()?)?,
             };
-            total += u64::from(entry.len);
+            total += u64::from(entry.frame_len);
             if entry.term < term
                 || entry.term > m.term
-                || entry.len == 0
+                || entry.frame_len == 0
                 || entry.phy_offset < end
-                || entry.phy_offset.checked_add(u64::from(entry.len)).is_none()
+                || entry
+                    .phy_offset
+                    .checked_add(u64::from(entry.frame_len))
+                    .is_none()
                 || total > MAX_FRAMES
             {
                 return None;
@@ -295,15 +301,15 @@ mod tests {
 
     fn message() -> RaftPeerMessage {
         let mut m = RaftPeerMessage::new(RaftPeerMessageType::Append, 1, 2);
-        (m.session, m.term, m.log_term, m.index, m.commit) = (5, 9, 3, 100, 90);
-        (m.elected_unanimously, m.is_ineligible) = (true, true);
+        (m.from_incarnation, m.term, m.log_term, m.index, m.commit) = (5, 9, 3, 100, 90);
+        (m.elected_unanimously, m.is_sender_ineligible_to_lead) = (true, true);
         m.context = b"abc".to_vec();
         m.entries = (0..3)
             .map(|i| RaftEntryDescriptor {
                 index: 101 + i,
                 term: 3 + i,
                 phy_offset: 1000 * i,
-                len: 100,
+                frame_len: 100,
                 kind: RaftEntryKind::Records,
             })
             .collect();
@@ -325,7 +331,7 @@ mod tests {
         let mut m = RaftPeerMessage::new(RaftPeerMessageType::Snapshot, 1, 2);
         m.term = 4;
         m.snapshot = Some(Box::new(RaftSnapshot {
-            base: RaftLogCompactionPoint {
+            compaction_point: RaftLogCompactionPoint {
                 index: 9,
                 term: 3,
                 phy_offset: 4096,

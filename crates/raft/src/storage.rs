@@ -33,7 +33,7 @@ pub(super) fn to_entry(d: &RaftEntryDescriptor) -> Entry {
         },
         index: d.index,
         term: d.term,
-        data: Bytes::from_static(&WEIGHTS[..weight(d.len)]),
+        data: Bytes::from_static(&WEIGHTS[..weight(d.frame_len)]),
         ..Entry::default()
     }
 }
@@ -45,7 +45,7 @@ pub(super) fn to_conf_state(conf: &Membership) -> ConfState {
 /// The kind of an entry up to the last one; `None` if retention has just deleted it.
 fn kind_of(log: &impl RaftEntryLog, index: u64) -> io::Result<Option<RaftEntryKind>> {
     match log.entry(index) {
-        None if index > log.base().index => Err(io::Error::other(UnreadableEntry(index))),
+        None if index > log.base().index => Err(io::Error::other(UnreadableRaftEntryError(index))),
         entry => Ok(entry.map(|entry| entry.kind)),
     }
 }
@@ -53,14 +53,14 @@ fn kind_of(log: &impl RaftEntryLog, index: u64) -> io::Result<Option<RaftEntryKi
 /// An entry is in the log, but its descriptor cannot be read.
 #[derive(Debug, thiserror::Error)]
 #[error("entry {0} cannot be read")]
-struct UnreadableEntry(u64);
+struct UnreadableRaftEntryError(u64);
 
 /// Our implementation of the library's `Storage`.
 pub(super) struct RaftStorage<L> {
     pub(super) log: L,
     pub(super) hard_state: HardState,
     /// Indices of membership changes that are in the log and not applied.
-    pub(super) membership_indices: BTreeSet<u64>,
+    pub(super) unapplied_conf_change_indices: BTreeSet<u64>,
 }
 
 impl<L: RaftEntryLog> RaftStorage<L> {
@@ -75,7 +75,7 @@ impl<L: RaftEntryLog> RaftStorage<L> {
         Ok(Self {
             log,
             hard_state,
-            membership_indices,
+            unapplied_conf_change_indices: membership_indices,
         })
     }
 
@@ -83,7 +83,7 @@ impl<L: RaftEntryLog> RaftStorage<L> {
     /// descriptor cannot be read.
     fn outline(&self, index: u64) -> Option<Entry> {
         self.log.entry(index).as_ref().map(to_entry).or_else(|| {
-            let kind = if self.membership_indices.contains(&index) {
+            let kind = if self.unapplied_conf_change_indices.contains(&index) {
                 RaftEntryKind::Change
             } else {
                 RaftEntryKind::Records
@@ -93,7 +93,7 @@ impl<L: RaftEntryLog> RaftStorage<L> {
                 index,
                 term,
                 phy_offset,
-                len,
+                frame_len: len,
                 kind,
             }))
         })
@@ -139,7 +139,7 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
             let Some(entry) = self.log.entry(index) else {
                 return Err(unavailable);
             };
-            bytes += u64::from(entry.len);
+            bytes += u64::from(entry.frame_len);
             if !entries.is_empty() && (bytes > APPEND_BYTES || entries.len() == MAX_ENTRIES) {
                 break;
             }

@@ -30,7 +30,7 @@ const MAX_RESPONSE_BYTES: usize = 128 * 1024 * 1024;
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
     /// Limits of each connection for frames, idle time and output.
-    pub limits: ServerConfig,
+    pub connection_limits: ServerConfig,
     /// Limit for opening a connection, including the look-up of the name. Default: 3 s, as
     /// upstream.
     pub connect_timeout: Duration,
@@ -39,7 +39,7 @@ pub struct ClientConfig {
     /// Resolves the host names of the addresses that the client connects to.
     pub resolver: HostResolver,
     /// Source address of connections. Tests and the laptop runner give each node its own.
-    pub bind: Option<std::net::IpAddr>,
+    pub source_ip: Option<std::net::IpAddr>,
     /// Connections use TLS if these settings say so. Default: none.
     pub tls: Option<Arc<TlsContext>>,
     /// The user who signs all requests. Default: none.
@@ -49,15 +49,15 @@ pub struct ClientConfig {
 impl Default for ClientConfig {
     fn default() -> Self {
         Self {
-            limits: ServerConfig {
-                max_frame: MAX_RESPONSE_BYTES,
+            connection_limits: ServerConfig {
+                max_frame_bytes: MAX_RESPONSE_BYTES,
                 memory: memory::MemoryBudget::unlimited(),
                 ..ServerConfig::default()
             },
             connect_timeout: Duration::from_secs(3),
             serialize_type: SerializeType::Json,
             resolver: HostResolver::from_env(),
-            bind: None,
+            source_ip: None,
             tls: None,
             credentials: None,
         }
@@ -67,7 +67,7 @@ impl Default for ClientConfig {
 /// Handles a request from the server. The returned response is sent, unless the request is oneway.
 /// It runs on the connection's task and must not block; a slow response can be sent later with
 /// [`Connection::send`].
-pub type ServerRequestHandler =
+pub type ServerPushRequestHandler =
     Arc<dyn Fn(&Arc<Connection>, RemotingCommand) -> Option<RemotingCommand> + Send + Sync>;
 
 /// Answers the requests of a client that has no sockets, see [`RemotingClient::in_process`].
@@ -89,11 +89,11 @@ pub struct RemotingClient {
 struct RemotingClientInner {
     config: Arc<ClientConfig>,
     /// The async lock in a slot prevents two callers from opening two connections to one address.
-    slots: Mutex<HashMap<String, Arc<ConnectionSlot>>>,
-    service: Arc<ClientCallbackService>,
+    connection_by_address: Mutex<HashMap<String, Arc<CachedConnectionSlot>>>,
+    server_push_service: Arc<ServerPushRequestService>,
     shared: Arc<StateSharedByConnections>,
     tasks: TaskTracker,
-    transport: Option<InProcessTransport>,
+    in_process_transport: Option<InProcessTransport>,
 }
 
 impl Drop for RemotingClientInner {
@@ -103,16 +103,16 @@ impl Drop for RemotingClientInner {
 }
 
 #[derive(Default)]
-struct ConnectionSlot {
+struct CachedConnectionSlot {
     connection: tokio::sync::Mutex<Option<Arc<Connection>>>,
 }
 
 #[derive(Default)]
-struct ClientCallbackService {
-    handler: RwLock<Option<ServerRequestHandler>>,
+struct ServerPushRequestService {
+    handler: RwLock<Option<ServerPushRequestHandler>>,
 }
 
-impl RemotingService for ClientCallbackService {
+impl RemotingService for ServerPushRequestService {
     type ConnectionState = ();
 
     fn request(
@@ -155,11 +155,11 @@ impl RemotingClient {
         Self {
             inner: Arc::new(RemotingClientInner {
                 config: Arc::new(config),
-                slots: Mutex::default(),
-                service: Arc::default(),
+                connection_by_address: Mutex::default(),
+                server_push_service: Arc::default(),
                 shared: Arc::default(),
                 tasks: TaskTracker::new(),
-                transport,
+                in_process_transport: transport,
             }),
         }
     }
@@ -182,7 +182,7 @@ impl RemotingClient {
         + Sync
         + 'static,
     ) {
-        *self.inner.service.handler.write() = Some(Arc::new(handler));
+        *self.inner.server_push_service.handler.write() = Some(Arc::new(handler));
     }
 
     /// Resolves the host names of the addresses that the client connects to.
@@ -214,7 +214,7 @@ impl RemotingClient {
         timeout: Duration,
     ) -> Result<RemotingCommand, InvokeError> {
         command.serialize_type = self.inner.config.serialize_type;
-        if let Some(transport) = &self.inner.transport {
+        if let Some(transport) = &self.inner.in_process_transport {
             return transport(command).await;
         }
         let call = async {
@@ -254,7 +254,7 @@ impl RemotingClient {
     pub async fn connection(&self, address: &str) -> Result<Arc<Connection>, InvokeError> {
         let slot = Arc::clone(
             self.inner
-                .slots
+                .connection_by_address
                 .lock()
                 .entry(address.to_owned())
                 .or_default(),
@@ -278,14 +278,14 @@ impl RemotingClient {
     }
 
     async fn connect(&self, address: &str) -> io::Result<MaybeTlsStream> {
-        if self.inner.transport.is_some() {
+        if self.inner.in_process_transport.is_some() {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let config = &self.inner.config;
         let attempt = async {
             let mut last = None;
             for target in config.resolver.lookup(address).await? {
-                match TcpStream::connect_from(config.bind, target).await {
+                match TcpStream::connect_from(config.source_ip, target).await {
                     Ok(stream) => {
                         return match &config.tls {
                             Some(tls) => tls.connect(address, stream).await,
@@ -306,7 +306,7 @@ impl RemotingClient {
     fn spawn(&self, stream: MaybeTlsStream) -> io::Result<Arc<Connection>> {
         let socket = stream.socket();
         socket.set_nodelay(true)?;
-        let limits = &self.inner.config.limits;
+        let limits = &self.inner.config.connection_limits;
         let connection = Connection::new(
             socket.peer_addr()?,
             socket.local_addr()?,
@@ -316,18 +316,19 @@ impl RemotingClient {
         );
         let (config, service, handle) = (
             Arc::clone(&self.inner.config),
-            Arc::clone(&self.inner.service),
+            Arc::clone(&self.inner.server_push_service),
             Arc::clone(&connection),
         );
         runtime::task::spawn_tracked(&self.inner.tasks, async move {
-            crate::connection::run_over(&handle, stream, &config.limits, &*service).await;
+            crate::connection::run_over(&handle, stream, &config.connection_limits, &*service)
+                .await;
         });
         Ok(connection)
     }
 
     /// Closes the connection to `address`, if there is one.
     pub fn disconnect(&self, address: &str) {
-        let slot = self.inner.slots.lock().remove(address);
+        let slot = self.inner.connection_by_address.lock().remove(address);
         if let Some(slot) = slot
             && let Ok(connection) = slot.connection.try_lock()
             && let Some(connection) = connection.as_ref()

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use memory::{MemoryPool, SMALL_BYTES, SlowPeerDetector};
-use protocol::command::{OwnedResponseCorrelation, ResponseCorrelation};
+use protocol::command::{OwnedRequestCorrelationFields, RequestCorrelationFields};
 use protocol::frame::{MAX_BODY, split_frame};
 use protocol::{
     DecodeError, RemotingCommand, RemotingHeaderCache, RemotingHeaderView, SerializeType,
@@ -40,8 +40,8 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::io::poll_read_buf;
 use tokio_util::sync::CancellationToken;
 
-use self::input::InputBuffer;
-use self::output::OutputQueue;
+use self::input::ConnectionReadBuffer;
+use self::output::ConnectionWriteQueue;
 pub use self::service::{RemotingService, ServerConfig};
 use crate::log_throttle::LogThrottle;
 use crate::signature::Credentials;
@@ -58,7 +58,7 @@ const MEMORY_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// higher.
 const MAX_PLAUSIBLE_FRAME: usize = 1 << 30;
 
-/// In `Connection::deferral_us`: the service gets a request that it has deferred.
+/// In `Connection::request_deferral_us`: the service gets a request that it has deferred.
 const RESUMED: u64 = u64::MAX;
 
 /// Why a call of [`Connection::invoke`] has no response.
@@ -81,31 +81,31 @@ pub enum InvokeError {
 }
 
 /// Output of other threads for the connection's task.
-struct Outbox {
-    frames: OutputQueue,
+struct ConnectionOutbox {
+    frames: ConnectionWriteQueue,
     /// Unsent bytes of the task itself, as it last reported. They count towards the limit.
-    task_unsent_bytes: usize,
+    write_queue_unsent_bytes: usize,
     /// Set while the task sleeps and has not been woken yet.
     waker: Option<Waker>,
     /// The socket, if there is one, until the connection has ended.
     socket: Option<Arc<OwnedWriteHalf>>,
     /// The first frame in `frames` is partly sent, so its rest must be sent before anything else.
-    is_partly_sent: bool,
+    is_first_frame_partly_sent: bool,
     /// Another thread has written to the socket since the task last checked.
-    has_direct_write: bool,
-    /// Somebody waits for [`Connection::drained`].
+    was_written_by_other_thread: bool,
+    /// Somebody waits for [`Connection::outbox_drained`].
     has_drain_waiter: bool,
 }
 
-impl Outbox {
+impl ConnectionOutbox {
     fn new(pool: &MemoryPool) -> Self {
         Self {
-            frames: OutputQueue::new(pool),
-            task_unsent_bytes: 0,
+            frames: ConnectionWriteQueue::new(pool),
+            write_queue_unsent_bytes: 0,
             waker: None,
             socket: None,
-            is_partly_sent: false,
-            has_direct_write: false,
+            is_first_frame_partly_sent: false,
+            was_written_by_other_thread: false,
             has_drain_waiter: false,
         }
     }
@@ -113,7 +113,7 @@ impl Outbox {
     /// Writes as much as the socket accepts at once, and returns the number of bytes. This is
     /// allowed only while the task sleeps and has no unsent output, so that frames are never mixed.
     fn send_now(&mut self, frames: &[u8]) -> usize {
-        if self.waker.is_none() || self.task_unsent_bytes > 0 || !self.frames.is_empty() {
+        if self.waker.is_none() || self.write_queue_unsent_bytes > 0 || !self.frames.is_empty() {
             return 0;
         }
         // The task will get the same error and handle it.
@@ -121,16 +121,16 @@ impl Outbox {
             Some(socket) => socket.try_write(frames).unwrap_or(0),
             None => 0,
         };
-        self.has_direct_write |= sent > 0;
-        self.is_partly_sent = sent > 0 && sent < frames.len();
+        self.was_written_by_other_thread |= sent > 0;
+        self.is_first_frame_partly_sent = sent > 0 && sent < frames.len();
         sent
     }
 
     /// Whether another thread has written to the socket since the last call, or has queued a frame
     /// that is next to be written.
     fn take_activity(&mut self) -> bool {
-        std::mem::take(&mut self.has_direct_write)
-            || self.task_unsent_bytes == 0 && !self.frames.is_empty()
+        std::mem::take(&mut self.was_written_by_other_thread)
+            || self.write_queue_unsent_bytes == 0 && !self.frames.is_empty()
     }
 }
 
@@ -142,7 +142,7 @@ pub(crate) struct StateSharedByConnections {
     stopping: AtomicBool,
     stop: CancellationToken,
     /// Limits log lines about too long frames.
-    long_frame_log: Mutex<LogThrottle>,
+    oversized_frame_log_throttle: Mutex<LogThrottle>,
 }
 
 impl StateSharedByConnections {
@@ -159,12 +159,12 @@ impl StateSharedByConnections {
 }
 
 /// A TCP socket. The connection's handle shares its writing half.
-pub(crate) struct SplitSocket {
+pub(crate) struct TcpSocketHalves {
     read: OwnedReadHalf,
     write: Arc<OwnedWriteHalf>,
 }
 
-impl SplitSocket {
+impl TcpSocketHalves {
     pub(crate) fn new(stream: TcpStream, connection: &Connection) -> Self {
         let (read, write) = stream.into_split();
         let write = Arc::new(write);
@@ -173,7 +173,7 @@ impl SplitSocket {
     }
 }
 
-impl AsyncRead for SplitSocket {
+impl AsyncRead for TcpSocketHalves {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -183,7 +183,7 @@ impl AsyncRead for SplitSocket {
     }
 }
 
-impl AsyncWrite for SplitSocket {
+impl AsyncWrite for TcpSocketHalves {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -207,31 +207,31 @@ pub struct Connection {
     id: u64,
     peer: SocketAddr,
     local: SocketAddr,
-    outbox_limit: usize,
-    outbox_hard_limit: usize,
+    outbox_backpressure_bytes: usize,
+    outbox_hard_limit_bytes: usize,
     response_memory: MemoryPool,
     /// The queue of large responses, see [`Connection::response_turn`].
     large_response_lock: Arc<tokio::sync::Mutex<()>>,
     /// The connection is no longer congested, or it is closed.
-    drained: Notify,
+    outbox_drained: Notify,
     shared: Arc<StateSharedByConnections>,
     open: AtomicBool,
-    outbox: Mutex<Outbox>,
-    in_flight: AtomicUsize,
+    outbox: Mutex<ConnectionOutbox>,
+    in_flight_request_bytes: AtomicUsize,
     /// For the request that the service has now: 0, the delay of [`Connection::defer_request`], or
     /// [`RESUMED`]. Only the connection's task uses it.
-    deferral_us: AtomicU64,
+    request_deferral_us: AtomicU64,
     next_opaque: AtomicI32,
     pending_responses: Mutex<HashMap<i32, oneshot::Sender<RemotingCommand>>>,
     /// The user who signs the requests that are sent here.
     credentials: Option<Arc<Credentials>>,
     has_peer_certificate: AtomicBool,
-    identified: AtomicBool,
+    is_peer_identified: AtomicBool,
 }
 
 /// The right to queue the next large response of a connection. Drop it when that is done.
 #[must_use]
-pub struct LargeResponsePermit {
+pub struct LargeResponseQueuePermit {
     _guard: OwnedMutexGuard<()>,
 }
 
@@ -257,21 +257,21 @@ impl Connection {
             id: Self::next_id(),
             peer,
             local,
-            outbox_limit: config.outbox_limit,
-            outbox_hard_limit: config.outbox_hard_limit,
+            outbox_backpressure_bytes: config.outbox_backpressure_bytes,
+            outbox_hard_limit_bytes: config.outbox_hard_limit_bytes,
             response_memory: config.memory.responses.clone(),
             large_response_lock: Arc::default(),
-            drained: Notify::new(),
+            outbox_drained: Notify::new(),
             shared,
             open: AtomicBool::new(true),
-            outbox: Mutex::new(Outbox::new(&config.memory.responses)),
-            in_flight: AtomicUsize::new(0),
-            deferral_us: AtomicU64::new(0),
+            outbox: Mutex::new(ConnectionOutbox::new(&config.memory.responses)),
+            in_flight_request_bytes: AtomicUsize::new(0),
+            request_deferral_us: AtomicU64::new(0),
             next_opaque: AtomicI32::new(0),
             pending_responses: Mutex::default(),
             credentials,
             has_peer_certificate: AtomicBool::new(false),
-            identified: AtomicBool::new(false),
+            is_peer_identified: AtomicBool::new(false),
         })
     }
 
@@ -293,12 +293,12 @@ impl Connection {
     /// for a new one, and its requests do not share their memory with those of unknown peers.
     #[inline]
     pub fn set_identified(&self) {
-        self.identified.store(true, Ordering::Relaxed);
+        self.is_peer_identified.store(true, Ordering::Relaxed);
     }
 
     #[inline]
     pub(crate) fn is_identified(&self) -> bool {
-        self.identified.load(Ordering::Relaxed)
+        self.is_peer_identified.load(Ordering::Relaxed)
     }
 
     /// Whether the other side has shown a certificate, see
@@ -345,20 +345,20 @@ impl Connection {
     /// Bytes of this connection's requests whose responses are still waiting, as counted by the
     /// service.
     pub fn in_flight(&self) -> usize {
-        self.in_flight.load(Ordering::Relaxed)
+        self.in_flight_request_bytes.load(Ordering::Relaxed)
     }
 
     /// Bytes that are waiting to be sent to the peer.
     pub fn unsent_bytes(&self) -> usize {
         let outbox = self.outbox.lock();
-        outbox.frames.len() + outbox.task_unsent_bytes
+        outbox.frames.len() + outbox.write_queue_unsent_bytes
     }
 
     /// Whether the peer must take some of this much output before it gets more.
     #[inline]
     fn is_too_much(&self, unsent: usize) -> bool {
         unsent > SMALL_BYTES
-            && (unsent > self.outbox_limit || self.response_memory.is_under_pressure())
+            && (unsent > self.outbox_backpressure_bytes || self.response_memory.is_under_pressure())
     }
 
     /// Whether the peer should take some of its output before it gets more.
@@ -367,39 +367,41 @@ impl Connection {
     }
 
     /// Like [`Connection::response_turn`], but `None` instead of a wait.
-    pub fn try_response_turn(&self) -> Option<LargeResponsePermit> {
+    pub fn try_response_turn(&self) -> Option<LargeResponseQueuePermit> {
         let _guard = Arc::clone(&self.large_response_lock)
             .try_lock_owned()
             .ok()?;
-        (!self.is_congested()).then_some(LargeResponsePermit { _guard })
+        (!self.is_congested()).then_some(LargeResponseQueuePermit { _guard })
     }
 
     /// Waits until earlier large responses are queued and the connection is not congested, so that
     /// one peer takes only a little of the budget. `None` if the connection closes.
-    pub async fn response_turn(&self) -> Option<LargeResponsePermit> {
+    pub async fn response_turn(&self) -> Option<LargeResponseQueuePermit> {
         let _guard = Arc::clone(&self.large_response_lock).lock_owned().await;
         while self.is_open() {
             {
                 let mut outbox = self.outbox.lock();
                 outbox.has_drain_waiter =
-                    self.is_too_much(outbox.frames.len() + outbox.task_unsent_bytes);
+                    self.is_too_much(outbox.frames.len() + outbox.write_queue_unsent_bytes);
                 if !outbox.has_drain_waiter {
-                    return Some(LargeResponsePermit { _guard });
+                    return Some(LargeResponseQueuePermit { _guard });
                 }
             }
-            self.drained.notified().await;
+            self.outbox_drained.notified().await;
         }
         None
     }
 
     /// Counts a request whose response has to wait.
     pub fn begin_waiting(&self, bytes: usize) {
-        self.in_flight.fetch_add(bytes, Ordering::Relaxed);
+        self.in_flight_request_bytes
+            .fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Ends the count of [`Connection::begin_waiting`].
     pub fn end_waiting(&self, bytes: usize) {
-        self.in_flight.fetch_sub(bytes, Ordering::Relaxed);
+        self.in_flight_request_bytes
+            .fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// Called in [`RemotingService::request`] instead of a response: the service gets the same
@@ -407,12 +409,13 @@ impl Connection {
     /// and the peer is slowed down. Output is still written.
     pub fn defer_request(&self, delay: Duration) {
         let delay_us = delay.as_micros().clamp(1, u128::from(RESUMED - 1));
-        self.deferral_us.store(delay_us as u64, Ordering::Relaxed);
+        self.request_deferral_us
+            .store(delay_us as u64, Ordering::Relaxed);
     }
 
     /// Whether the request that the service has now is one that it has deferred.
     pub fn is_resumed(&self) -> bool {
-        self.deferral_us.load(Ordering::Relaxed) == RESUMED
+        self.request_deferral_us.load(Ordering::Relaxed) == RESUMED
     }
 
     /// Closes the connection. Output in the outbox may be lost.
@@ -464,7 +467,8 @@ impl Connection {
     }
 
     /// Like [`Connection::send`], for a response from a connection with a
-    /// [`ServerConfig::relay_pool`]. A long body is counted already, and is not copied.
+    /// [`ServerConfig::forwarded_response_pool`]. A long body is counted already, and is not
+    /// copied.
     pub fn relay(&self, response: RemotingCommand) -> bool {
         if response.body.len() <= SMALL_BYTES
             || response.is_oneway_response()
@@ -478,9 +482,10 @@ impl Connection {
     }
 
     /// Wakes the task for new frames. Returns false if they were too many.
-    fn announce(&self, mut outbox: runtime::sync::MutexGuard<'_, Outbox>) -> bool {
+    fn announce(&self, mut outbox: runtime::sync::MutexGuard<'_, ConnectionOutbox>) -> bool {
         let waker = outbox.waker.take();
-        let full = outbox.frames.len() + outbox.task_unsent_bytes > self.outbox_hard_limit;
+        let full =
+            outbox.frames.len() + outbox.write_queue_unsent_bytes > self.outbox_hard_limit_bytes;
         // The task of a closed connection may have emptied the outbox for the last time.
         if full || !self.is_open() {
             outbox.frames.clear();
@@ -628,8 +633,8 @@ impl RemotingRequestView<'_> {
     }
 
     /// What is needed to respond after the read buffer is released.
-    pub fn reply_key(&self) -> OwnedResponseCorrelation {
-        OwnedResponseCorrelation {
+    pub fn reply_key(&self) -> OwnedRequestCorrelationFields {
+        OwnedRequestCorrelationFields {
             opaque: self.header.opaque,
             serialize_type: self.serialize_type,
             oneway: self.header.is_oneway(),
@@ -637,7 +642,7 @@ impl RemotingRequestView<'_> {
     }
 }
 
-impl ResponseCorrelation for RemotingRequestView<'_> {
+impl RequestCorrelationFields for RemotingRequestView<'_> {
     fn opaque(&self) -> i32 {
         self.header.opaque
     }
@@ -652,7 +657,7 @@ impl ResponseCorrelation for RemotingRequestView<'_> {
 }
 
 /// Events for which the task waits.
-enum ConnectionEvent {
+enum ConnectionTaskWakeEvent {
     Received(usize),
     Sent(usize),
     /// There are frames in the outbox, or the connection was closed.
@@ -674,7 +679,7 @@ pub(crate) async fn run_over<S: RemotingService>(
 ) {
     match stream {
         MaybeTlsStream::Plain(stream) => {
-            let socket = SplitSocket::new(stream, connection);
+            let socket = TcpSocketHalves::new(stream, connection);
             run(connection, socket, config, service).await;
         }
         // Only the task can encrypt, so the handle does not get the socket.
@@ -705,16 +710,16 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         io,
         config,
         service,
-        headers: RemotingHeaderCache::default(),
-        input: InputBuffer::new(config.relay_pool.clone()),
-        output: OutputQueue::new(&config.memory.responses),
+        header_cache: RemotingHeaderCache::default(),
+        input: ConnectionReadBuffer::new(config.forwarded_response_pool.clone()),
+        output: ConnectionWriteQueue::new(&config.memory.responses),
         stall_detector: SlowPeerDetector::default(),
-        memory_review_at: None,
+        next_memory_check_at: None,
         last_active_at: Instant::now(),
         partial_frame_since: None,
         checked_for_tls: false,
-        has_blocked_frames: false,
-        deferred_until: None,
+        has_undispatched_frames: false,
+        request_deferred_until: None,
         drain_deadline: None,
         registered_waker: None,
     };
@@ -722,12 +727,12 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     if let ConnectionCloseReason::Decode(DecodeError::TooLong(length)) = end
         && length < MAX_PLAUSIBLE_FRAME
     {
-        let mut refused = connection.shared.long_frame_log.lock();
+        let mut refused = connection.shared.oversized_frame_log_throttle.lock();
         if refused.record_failure(Instant::now(), "") {
             tracing::warn!(
                 "{} sent a frame of {length} bytes, but the limit is {}: the connection is closed. An Apache broker with very many topics needs enableSplitRegistration=true",
                 connection.peer,
-                config.max_frame
+                config.max_frame_bytes
             );
         }
     }
@@ -745,8 +750,8 @@ impl<S: RemotingService> Drop for ConnectionCloseGuard<'_, S> {
     fn drop(&mut self) {
         self.connection.open.store(false, Ordering::Release);
         self.connection.fail_pending();
-        *self.connection.outbox.lock() = Outbox::new(&self.connection.response_memory);
-        self.connection.drained.notify_one();
+        *self.connection.outbox.lock() = ConnectionOutbox::new(&self.connection.response_memory);
+        self.connection.outbox_drained.notify_one();
         self.service.closed(self.connection, &mut self.state);
     }
 }
@@ -787,12 +792,12 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     io: IO,
     config: &'c ServerConfig,
     service: &'c S,
-    headers: RemotingHeaderCache,
-    input: InputBuffer,
-    output: OutputQueue,
+    header_cache: RemotingHeaderCache,
+    input: ConnectionReadBuffer,
+    output: ConnectionWriteQueue,
     stall_detector: SlowPeerDetector,
     /// When [`ConnectionTask::review_memory`] is due, if the connection holds memory.
-    memory_review_at: Option<Instant>,
+    next_memory_check_at: Option<Instant>,
     /// When bytes were last transferred in either direction.
     last_active_at: Instant,
     /// When the first bytes of the incomplete frame in the buffer arrived.
@@ -800,9 +805,9 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     checked_for_tls: bool,
     /// Complete frames are waiting in the buffer, because there is too much unsent output or the
     /// first one is deferred.
-    has_blocked_frames: bool,
+    has_undispatched_frames: bool,
     /// When the service gets the first frame again, see [`Connection::defer_request`].
-    deferred_until: Option<Instant>,
+    request_deferred_until: Option<Instant>,
     /// Set during a shutdown: the time until which output is still written.
     drain_deadline: Option<Instant>,
     /// The waker that the timer and the stop signal will wake. They are asked again only if it
@@ -817,8 +822,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         let mut cancelled = pin!(shared.stop.cancelled());
         loop {
             let holds_memory = self.collect_outbox() || self.input.holds_memory();
-            if holds_memory && self.memory_review_at.is_none() {
-                self.memory_review_at = Some(Instant::now() + MEMORY_REVIEW_INTERVAL);
+            if holds_memory && self.next_memory_check_at.is_none() {
+                self.next_memory_check_at = Some(Instant::now() + MEMORY_REVIEW_INTERVAL);
                 timer.as_mut().reset(self.deadline());
                 self.registered_waker = None;
             }
@@ -828,7 +833,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             if self.drain_deadline.is_some() && self.output.is_empty() {
                 return ConnectionCloseReason::Shutdown;
             }
-            if self.deferred_until.is_some() && timer.deadline() != self.deadline() {
+            if self.request_deferred_until.is_some() && timer.deadline() != self.deadline() {
                 timer.as_mut().reset(self.deadline());
                 self.registered_waker = None;
             }
@@ -836,27 +841,27 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                 std::future::poll_fn(|cx| self.poll_event(cx, timer.as_mut(), cancelled.as_mut()))
                     .await;
             match event {
-                ConnectionEvent::Sent(count) => {
+                ConnectionTaskWakeEvent::Sent(count) => {
                     self.output.advance(count);
                     self.last_active_at = Instant::now();
                     self.stall_detector.transferred(count);
-                    if self.has_blocked_frames
-                        && self.deferred_until.is_none()
+                    if self.has_undispatched_frames
+                        && self.request_deferred_until.is_none()
                         && !self.connection.is_too_much(2 * self.output.len())
                         && let Err(end) = self.process(local)
                     {
                         return end;
                     }
                 }
-                ConnectionEvent::Received(count) => {
+                ConnectionTaskWakeEvent::Received(count) => {
                     self.last_active_at = Instant::now();
                     self.stall_detector.transferred(count);
                     if let Err(end) = self.received(local) {
                         return end;
                     }
                 }
-                ConnectionEvent::Outbox | ConnectionEvent::Grown => {}
-                ConnectionEvent::Timer => {
+                ConnectionTaskWakeEvent::Outbox | ConnectionTaskWakeEvent::Grown => {}
+                ConnectionTaskWakeEvent::Timer => {
                     let now = Instant::now();
                     if self.connection.outbox.lock().take_activity() {
                         self.last_active_at = now;
@@ -864,12 +869,12 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                     if self.drain_deadline.is_some_and(|until| until <= now) {
                         return ConnectionCloseReason::Shutdown;
                     }
-                    if self.deferred_until.is_some()
+                    if self.request_deferred_until.is_some()
                         && let Err(end) = self.resume(now, local)
                     {
                         return end;
                     }
-                    if !self.has_blocked_frames
+                    if !self.has_undispatched_frames
                         && self
                             .partial_frame_since
                             .is_some_and(|since| since + self.config.idle_timeout <= now)
@@ -886,14 +891,14 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                     timer.as_mut().reset(deadline);
                     self.registered_waker = None;
                 }
-                ConnectionEvent::Shutdown => {
+                ConnectionTaskWakeEvent::Shutdown => {
                     let until = Instant::now() + self.config.shutdown_linger;
                     self.drain_deadline = Some(until);
                     timer.as_mut().reset(until);
                     self.registered_waker = None;
                 }
-                ConnectionEvent::EndOfStream => return ConnectionCloseReason::Peer,
-                ConnectionEvent::Failed(error) => return ConnectionCloseReason::Io(error),
+                ConnectionTaskWakeEvent::EndOfStream => return ConnectionCloseReason::Peer,
+                ConnectionTaskWakeEvent::Failed(error) => return ConnectionCloseReason::Io(error),
             }
         }
     }
@@ -901,16 +906,16 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     fn deadline(&self) -> Instant {
         let idle = self.last_active_at + self.config.idle_timeout;
         let idle = self
-            .memory_review_at
+            .next_memory_check_at
             .map_or(idle, |review| review.min(idle));
         match (
             self.drain_deadline,
-            self.deferred_until,
+            self.request_deferred_until,
             self.partial_frame_since,
         ) {
             (Some(until), ..) => until,
             (None, Some(until), _) => self
-                .memory_review_at
+                .next_memory_check_at
                 .map_or(until, |review| review.min(until)),
             (None, None, Some(since)) => idle.min(since + self.config.idle_timeout),
             (None, None, None) => idle,
@@ -925,17 +930,25 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         local: &mut S::ConnectionState,
     ) -> Result<(), ConnectionCloseReason> {
         (self.last_active_at, self.partial_frame_since) = (now, None);
-        if self.deferred_until.take_if(|until| *until <= now).is_none() {
+        if self
+            .request_deferred_until
+            .take_if(|until| *until <= now)
+            .is_none()
+        {
             return Ok(());
         }
-        let deferral_us = &self.connection.deferral_us;
+        let deferral_us = &self.connection.request_deferral_us;
         deferral_us.store(RESUMED, Ordering::Relaxed);
         self.process(local)
     }
 
     /// Frees empty buffers, and gives up on a peer that keeps others waiting for memory.
     fn review_memory(&mut self, now: Instant) -> Result<(), ConnectionCloseReason> {
-        if self.memory_review_at.take_if(|due| *due <= now).is_none() {
+        if self
+            .next_memory_check_at
+            .take_if(|due| *due <= now)
+            .is_none()
+        {
             return Ok(());
         }
         self.input.release_spare();
@@ -964,15 +977,16 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         let mut outbox = self.connection.outbox.lock();
         outbox.waker = None;
         if !outbox.frames.is_empty() {
-            if std::mem::take(&mut outbox.is_partly_sent) {
+            if std::mem::take(&mut outbox.is_first_frame_partly_sent) {
                 outbox.frames.append(&mut self.output);
             }
             self.output.append(&mut outbox.frames);
         }
-        outbox.task_unsent_bytes = self.output.len();
-        if outbox.has_drain_waiter && !self.connection.is_too_much(outbox.task_unsent_bytes) {
+        outbox.write_queue_unsent_bytes = self.output.len();
+        if outbox.has_drain_waiter && !self.connection.is_too_much(outbox.write_queue_unsent_bytes)
+        {
             outbox.has_drain_waiter = false;
-            self.connection.drained.notify_one();
+            self.connection.outbox_drained.notify_one();
         }
         self.output.holds_memory() || outbox.frames.holds_memory()
     }
@@ -982,18 +996,20 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         cx: &mut Context<'_>,
         timer: Pin<&mut tokio::time::Sleep>,
         cancelled: Pin<&mut impl Future<Output = ()>>,
-    ) -> Poll<ConnectionEvent> {
+    ) -> Poll<ConnectionTaskWakeEvent> {
         if !self.output.is_empty() {
             match Pin::new(&mut self.io).poll_write(cx, self.output.front()) {
-                Poll::Ready(Ok(0)) => return Poll::Ready(ConnectionEvent::EndOfStream),
-                Poll::Ready(Ok(count)) => return Poll::Ready(ConnectionEvent::Sent(count)),
-                Poll::Ready(Err(error)) => return Poll::Ready(ConnectionEvent::Failed(error)),
+                Poll::Ready(Ok(0)) => return Poll::Ready(ConnectionTaskWakeEvent::EndOfStream),
+                Poll::Ready(Ok(count)) => return Poll::Ready(ConnectionTaskWakeEvent::Sent(count)),
+                Poll::Ready(Err(error)) => {
+                    return Poll::Ready(ConnectionTaskWakeEvent::Failed(error));
+                }
                 Poll::Pending => {}
             }
         }
         // If the peer does not read its responses, the task stops reading from it. Further requests
         // then wait in the peer's own socket.
-        if self.has_blocked_frames
+        if self.has_undispatched_frames
             || self.drain_deadline.is_some()
             || self.connection.is_too_much(self.output.len())
         {
@@ -1001,13 +1017,17 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         } else if self.input.is_full() {
             let pool = self.request_pool();
             if self.input.poll_grow(cx, pool).is_ready() {
-                return Poll::Ready(ConnectionEvent::Grown);
+                return Poll::Ready(ConnectionTaskWakeEvent::Grown);
             }
         } else {
             match poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input.bytes) {
-                Poll::Ready(Ok(0)) => return Poll::Ready(ConnectionEvent::EndOfStream),
-                Poll::Ready(Ok(count)) => return Poll::Ready(ConnectionEvent::Received(count)),
-                Poll::Ready(Err(error)) => return Poll::Ready(ConnectionEvent::Failed(error)),
+                Poll::Ready(Ok(0)) => return Poll::Ready(ConnectionTaskWakeEvent::EndOfStream),
+                Poll::Ready(Ok(count)) => {
+                    return Poll::Ready(ConnectionTaskWakeEvent::Received(count));
+                }
+                Poll::Ready(Err(error)) => {
+                    return Poll::Ready(ConnectionTaskWakeEvent::Failed(error));
+                }
                 Poll::Pending => {}
             }
         }
@@ -1016,11 +1036,11 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             .as_ref()
             .is_some_and(|waker| waker.will_wake(cx.waker()));
         if (!armed || timer.is_elapsed()) && timer.poll(cx).is_ready() {
-            return Poll::Ready(ConnectionEvent::Timer);
+            return Poll::Ready(ConnectionTaskWakeEvent::Timer);
         }
         let stopping = self.connection.shared.stopping.load(Ordering::Acquire);
         if self.drain_deadline.is_none() && (!armed || stopping) && cancelled.poll(cx).is_ready() {
-            return Poll::Ready(ConnectionEvent::Shutdown);
+            return Poll::Ready(ConnectionTaskWakeEvent::Shutdown);
         }
         if !armed {
             self.registered_waker = Some(cx.waker().clone());
@@ -1028,7 +1048,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         // This comes last, so that the task asks to be woken only if there is nothing left to do.
         let mut outbox = self.connection.outbox.lock();
         if !outbox.frames.is_empty() || !self.connection.is_open() {
-            return Poll::Ready(ConnectionEvent::Outbox);
+            return Poll::Ready(ConnectionTaskWakeEvent::Outbox);
         }
         match &mut outbox.waker {
             Some(waker) => waker.clone_from(cx.waker()),
@@ -1038,8 +1058,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     }
 
     fn request_pool(&self) -> &'c MemoryPool {
-        if self.config.authenticates && !self.connection.is_identified() {
-            &self.config.memory.unadmitted_requests
+        if self.config.requires_authentication && !self.connection.is_identified() {
+            &self.config.memory.pre_admission_requests
         } else {
             &self.config.memory.requests
         }
@@ -1059,10 +1079,10 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     /// much unsent output, the other frames wait until it is written.
     fn process(&mut self, local: &mut S::ConnectionState) -> Result<(), ConnectionCloseReason> {
         let mut done = 0;
-        self.has_blocked_frames = false;
+        self.has_undispatched_frames = false;
         let end = loop {
             if self.connection.is_too_much(self.output.len()) {
-                self.has_blocked_frames = true;
+                self.has_undispatched_frames = true;
                 break Ok(());
             }
             match self.frame(done, local) {
@@ -1074,7 +1094,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         if done > 0 {
             self.service
                 .batch_end(self.connection, local, &mut self.output.tail);
-            if !self.config.authenticates {
+            if !self.config.requires_authentication {
                 self.connection.set_identified();
             }
             self.input.consume(done, self.request_pool());
@@ -1094,7 +1114,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             return Ok(0);
         };
         let length = u32::from_be_bytes(*length) as usize;
-        if length > self.config.max_frame {
+        if length > self.config.max_frame_bytes {
             return Err(DecodeError::TooLong(length));
         }
         let Some(frame) = rest.get(..length) else {
@@ -1102,7 +1122,9 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         };
         let (serialize_type, header, body) = split_frame(frame)?;
         let mut strict = Vec::new();
-        let header = self.headers.parse(serialize_type, header, &mut strict)?;
+        let header = self
+            .header_cache
+            .parse(serialize_type, header, &mut strict)?;
         if header.is_response() {
             let mut response = RemotingCommand::from_view(&header, serialize_type, Bytes::new());
             if self.input.is_relayed() {
@@ -1129,12 +1151,15 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             // A oneway request is never answered, whatever the handler wrote.
             self.output.tail.truncate(answered_from);
         }
-        let deferral_us = self.connection.deferral_us.load(Ordering::Relaxed);
+        let deferral_us = self.connection.request_deferral_us.load(Ordering::Relaxed);
         if deferral_us != 0 {
-            self.connection.deferral_us.store(0, Ordering::Relaxed);
+            self.connection
+                .request_deferral_us
+                .store(0, Ordering::Relaxed);
             if deferral_us != RESUMED {
-                self.deferred_until = Some(Instant::now() + Duration::from_micros(deferral_us));
-                self.has_blocked_frames = true;
+                self.request_deferred_until =
+                    Some(Instant::now() + Duration::from_micros(deferral_us));
+                self.has_undispatched_frames = true;
                 return Ok(0);
             }
         }

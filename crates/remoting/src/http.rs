@@ -59,9 +59,9 @@ const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=
 /// Why a probe fails. It is answered with status 503 and this reason as the body.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct ProbeFailure(String);
+pub struct HealthProbeFailure(String);
 
-impl ProbeFailure {
+impl HealthProbeFailure {
     /// Creates a failure that shows `reason`.
     pub fn new(reason: impl std::fmt::Display) -> Self {
         Self(reason.to_string())
@@ -75,19 +75,19 @@ pub trait HealthCheck: Send + Sync + 'static {
     /// # Errors
     ///
     /// The reason why the process should be restarted.
-    fn live(&self) -> Result<(), ProbeFailure>;
+    fn live(&self) -> Result<(), HealthProbeFailure>;
     /// The readiness probe.
     ///
     /// # Errors
     ///
     /// The reason why the process should get no traffic.
-    fn ready(&self) -> Result<(), ProbeFailure>;
+    fn ready(&self) -> Result<(), HealthProbeFailure>;
     /// The startup probe.
     ///
     /// # Errors
     ///
     /// The reason why startup is not complete.
-    fn started(&self) -> Result<(), ProbeFailure>;
+    fn started(&self) -> Result<(), HealthProbeFailure>;
     /// Metrics in OpenMetrics format. This may block; it has a thread of its own, and is called
     /// once at a time.
     fn metrics(&self) -> String;
@@ -101,7 +101,7 @@ pub trait ReadinessProbe: std::fmt::Debug + Send + Sync + 'static {
     /// # Errors
     ///
     /// The reason why the process should get no traffic.
-    fn ready(&self, client: IpAddr, endpoint: Option<String>) -> Result<(), ProbeFailure>;
+    fn ready(&self, client: IpAddr, endpoint: Option<String>) -> Result<(), HealthProbeFailure>;
 }
 
 /// Serves one request of `client`, and closes the connection.
@@ -192,7 +192,7 @@ pub fn serve_on_default_port(
 }
 
 fn start(
-    listener: runtime::net::BoundListener,
+    listener: runtime::net::UnregisteredTcpListener,
     address: SocketAddr,
     health: Arc<dyn HealthCheck>,
     gives_way: bool,
@@ -202,7 +202,7 @@ fn start(
     let stop = shutdown.clone();
     let thread = runtime::thread::spawn("http", move || {
         runtime.block_on(async {
-            let given_up = gives_way.then(PortReleaseHandler::default);
+            let given_up = gives_way.then(PortReleaseRequestHandler::default);
             if let Err(error) = accept_loop(listener, health, stop, given_up).await {
                 tracing::error!(%error, "HTTP server failed");
             }
@@ -218,25 +218,25 @@ fn start(
 
 /// Handles requests to release a default port.
 #[derive(Clone, Default)]
-struct PortReleaseHandler {
+struct PortReleaseRequestHandler {
     release_requested: CancellationToken,
-    closed: CancellationToken,
+    port_closed: CancellationToken,
 }
 
-impl PortReleaseHandler {
+impl PortReleaseRequestHandler {
     /// Answers when the port is free.
     async fn release(&self) -> Response<Full<Bytes>> {
         self.release_requested.cancel();
-        self.closed.cancelled().await;
+        self.port_closed.cancelled().await;
         Response::new(Full::default())
     }
 }
 
 async fn accept_loop(
-    listener: runtime::net::BoundListener,
+    listener: runtime::net::UnregisteredTcpListener,
     health: Arc<dyn HealthCheck>,
     shutdown: CancellationToken,
-    given_up: Option<PortReleaseHandler>,
+    given_up: Option<PortReleaseRequestHandler>,
 ) -> io::Result<()> {
     let listener = listener.register()?;
     let port = listener.local_addr()?.port();
@@ -274,7 +274,7 @@ async fn accept_loop(
         "{SERVED_PATHS} are no longer available: another server on this machine is configured to use port {port}. Set httpPort to another port"
     );
     if let Some(given_up) = given_up {
-        given_up.closed.cancel();
+        given_up.port_closed.cancel();
     }
     tokio::select! {
         () = shutdown.cancelled() => {}
@@ -305,18 +305,18 @@ where
 
 /// The open connections of one port.
 struct HttpConnectionSet {
-    limit: usize,
+    max_connections: usize,
     tasks: JoinSet<()>,
     /// Oldest first.
-    open: Vec<(IpAddr, AbortHandle)>,
+    open_connections: Vec<(IpAddr, AbortHandle)>,
 }
 
 impl HttpConnectionSet {
     fn new(limit: usize) -> Self {
         Self {
-            limit,
+            max_connections: limit,
             tasks: JoinSet::new(),
-            open: Vec::new(),
+            open_connections: Vec::new(),
         }
     }
 
@@ -355,15 +355,15 @@ impl HttpConnectionSet {
                 tracing::debug!(%error, "HTTP connection ended");
             }
         });
-        self.open.push((peer.ip(), task));
+        self.open_connections.push((peer.ip(), task));
     }
 
     /// At the limit, closes the oldest connection of the host that has the most.
     fn make_room(&mut self) {
-        let open = &mut self.open;
+        let open = &mut self.open_connections;
         open.retain(|(_, task)| !task.is_finished());
         let of_same_host = |at: &usize| open.iter().filter(|(ip, _)| *ip == open[*at].0).count();
-        if open.len() >= self.limit
+        if open.len() >= self.max_connections
             && let Some(oldest) = (0..open.len()).rev().max_by_key(of_same_host)
         {
             open.remove(oldest).1.abort();
@@ -418,7 +418,7 @@ fn not_found() -> Response<Full<Bytes>> {
     text(StatusCode::NOT_FOUND, "not found\n".to_owned(), PLAIN)
 }
 
-fn probe_response(verdict: Result<(), ProbeFailure>) -> Response<Full<Bytes>> {
+fn probe_response(verdict: Result<(), HealthProbeFailure>) -> Response<Full<Bytes>> {
     match verdict {
         Ok(()) => text(StatusCode::OK, "ok\n".to_owned(), PLAIN),
         Err(reason) => text(
@@ -438,13 +438,13 @@ mod tests {
     struct StubHealthCheck;
 
     impl HealthCheck for StubHealthCheck {
-        fn live(&self) -> Result<(), ProbeFailure> {
+        fn live(&self) -> Result<(), HealthProbeFailure> {
             Ok(())
         }
-        fn ready(&self) -> Result<(), ProbeFailure> {
-            Err(ProbeFailure::new("not registered yet"))
+        fn ready(&self) -> Result<(), HealthProbeFailure> {
+            Err(HealthProbeFailure::new("not registered yet"))
         }
-        fn started(&self) -> Result<(), ProbeFailure> {
+        fn started(&self) -> Result<(), HealthProbeFailure> {
             Ok(())
         }
         fn metrics(&self) -> String {
@@ -477,13 +477,13 @@ mod tests {
     }
 
     impl HealthCheck for HangingHealthCheck {
-        fn live(&self) -> Result<(), ProbeFailure> {
+        fn live(&self) -> Result<(), HealthProbeFailure> {
             Ok(())
         }
-        fn ready(&self) -> Result<(), ProbeFailure> {
+        fn ready(&self) -> Result<(), HealthProbeFailure> {
             Ok(())
         }
-        fn started(&self) -> Result<(), ProbeFailure> {
+        fn started(&self) -> Result<(), HealthProbeFailure> {
             Ok(())
         }
         fn metrics(&self) -> String {

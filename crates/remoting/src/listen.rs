@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-pub use runtime::net::{BoundListener, TcpListener};
+pub use runtime::net::{TcpListener, UnregisteredTcpListener};
 
 /// Limit for the response of a server that holds a default port. It has a thread only for this, so
 /// it answers at once.
@@ -25,7 +25,7 @@ pub(crate) const RELEASE: &str = "RELEASE";
 /// # Errors
 ///
 /// If the address is in use or cannot be bound for another reason.
-pub fn bind(address: SocketAddr) -> io::Result<(BoundListener, SocketAddr)> {
+pub fn bind(address: SocketAddr) -> io::Result<(UnregisteredTcpListener, SocketAddr)> {
     match bind_if_free(address) {
         Err(error) if error.kind() == ErrorKind::AddrInUse && is_released(address) => {
             // A child process that the other server is just starting has a copy of its socket.
@@ -44,18 +44,20 @@ pub fn bind(address: SocketAddr) -> io::Result<(BoundListener, SocketAddr)> {
 }
 
 /// The same without asking another server to release the port.
-pub(crate) fn bind_if_free(address: SocketAddr) -> io::Result<(BoundListener, SocketAddr)> {
+pub(crate) fn bind_if_free(
+    address: SocketAddr,
+) -> io::Result<(UnregisteredTcpListener, SocketAddr)> {
     let port = address.port();
     let listener = if address.ip().is_unspecified() {
-        match BoundListener::bind((Ipv6Addr::UNSPECIFIED, port).into()) {
+        match UnregisteredTcpListener::bind((Ipv6Addr::UNSPECIFIED, port).into()) {
             Err(error) if !is_refused(&error) => {
                 tracing::debug!(%error, "no IPv6 on this machine");
-                BoundListener::bind((Ipv4Addr::UNSPECIFIED, port).into())
+                UnregisteredTcpListener::bind((Ipv4Addr::UNSPECIFIED, port).into())
             }
             opened => opened,
         }
     } else {
-        BoundListener::bind(address)
+        UnregisteredTcpListener::bind(address)
     }?;
     let port = listener.local_addr()?.port();
     Ok((listener, SocketAddr::new(address.ip(), port)))

@@ -14,10 +14,10 @@ pub const MIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The state of one thing that is tried again and again.
 #[derive(Clone, Debug, Default)]
-pub struct LogThrottle(Option<FailureStreak>);
+pub struct LogThrottle(Option<RepeatedFailureLogState>);
 
 #[derive(Clone, Debug)]
-struct FailureStreak {
+struct RepeatedFailureLogState {
     since: Instant,
     logged_at: Instant,
     reason: String,
@@ -27,7 +27,7 @@ impl LogThrottle {
     /// Notes a failed attempt. Returns whether it should be logged now.
     pub fn record_failure(&mut self, now: Instant, reason: &str) -> bool {
         let Some(failing) = &mut self.0 else {
-            self.0 = Some(FailureStreak {
+            self.0 = Some(RepeatedFailureLogState {
                 since: now,
                 logged_at: now,
                 reason: reason.to_owned(),

@@ -82,7 +82,7 @@ impl MetricsPage {
     }
 
     /// Adds the number of requests, with the name of their code as label.
-    pub fn requests(&mut self, name: &str, help: &str, requests: &RequestCounter) {
+    pub fn requests(&mut self, name: &str, help: &str, requests: &RequestsByCodeCounter) {
         self.register(name, help, requests.0.clone());
     }
 
@@ -125,7 +125,7 @@ impl MetricsPage {
 
 /// Counts requests by their code.
 #[derive(Debug, Default)]
-pub struct RequestCounter(Family<RequestCodeLabel, Counter<u64, AtomicU64>>);
+pub struct RequestsByCodeCounter(Family<RequestCodeLabel, Counter<u64, AtomicU64>>);
 
 /// The number of these labels is limited: all unknown codes share one.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -133,7 +133,7 @@ struct RequestCodeLabel {
     code: &'static str,
 }
 
-impl RequestCounter {
+impl RequestsByCodeCounter {
     /// Counts a request with this code.
     pub fn count(&self, code: i32) {
         let code = request_code::name(code);

@@ -32,17 +32,17 @@ pub struct TrustedProxies(Arc<[IpNet]>);
 /// An entry of the list that cannot be read.
 #[derive(Debug, thiserror::Error)]
 #[error("`{0}` is neither an IP address nor a network such as 10.0.0.0/8")]
-pub struct InvalidProxyAddress(String);
+pub struct InvalidTrustedProxyAddress(String);
 
 impl FromStr for TrustedProxies {
-    type Err = InvalidProxyAddress;
+    type Err = InvalidTrustedProxyAddress;
 
     fn from_str(list: &str) -> Result<Self, Self::Err> {
         let network = |entry: &str| {
             let single = entry.parse::<IpAddr>().map(IpNet::from);
             single
                 .or_else(|_| entry.parse())
-                .map_err(|_| InvalidProxyAddress(entry.to_owned()))
+                .map_err(|_| InvalidTrustedProxyAddress(entry.to_owned()))
         };
         let entries = list
             .split(',')

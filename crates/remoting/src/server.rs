@@ -156,7 +156,7 @@ async fn serve_tcp<S: RemotingService>(
             () = shared.stopped() => return,
             accepted = tokio::time::timeout(config.idle_timeout, tls.accept_or_log(stream)) => match accepted {
                 Ok(Ok(stream)) => stream,
-                Ok(Err(RejectedTlsConnection { plain: Some(stream), .. })) => {
+                Ok(Err(RejectedTlsConnection { plaintext_stream: Some(stream), .. })) => {
                     let refusing = crate::connection::run_over(connection, MaybeTlsStream::Plain(stream), config, &RejectPlaintextService);
                     return Box::pin(refusing).await;
                 }

@@ -46,9 +46,9 @@ const MAX_LOGGED_ADDRESSES: usize = 100;
 struct LoadedTlsConfig<T> {
     config: Arc<T>,
     /// Seconds since 1970; `None` without a certificate from a file.
-    not_after: Option<i64>,
+    certificate_expiry_unix_secs: Option<i64>,
     /// On a side that accepts connections and verifies certificates: recognizes those of servers.
-    server_verifier: Option<Arc<rustls::client::WebPkiServerVerifier>>,
+    peer_server_cert_verifier: Option<Arc<rustls::client::WebPkiServerVerifier>>,
 }
 
 impl<T> LoadedTlsConfig<T> {
@@ -60,7 +60,8 @@ impl<T> LoadedTlsConfig<T> {
     ) -> Result<(), TlsSetupError> {
         let now = unix_seconds();
         let is_over = |expires: Option<i64>| expires.is_some_and(|at| at <= now);
-        if is_over(self.not_after) && !is_over(old.not_after) {
+        if is_over(self.certificate_expiry_unix_secs) && !is_over(old.certificate_expiry_unix_secs)
+        {
             return Err(TlsSetupError::Unusable {
                 path: files.certificate.clone().unwrap_or_default(),
                 reason: "the certificate has expired".to_owned(),
@@ -72,7 +73,7 @@ impl<T> LoadedTlsConfig<T> {
 
 /// The certificate, key and authority of a client as texts in PEM format.
 #[derive(Clone, PartialEq, Eq)]
-pub struct PemBundle {
+pub struct ClientTlsPemBundle {
     /// The certificate chain in PEM format, leaf first.
     pub certificate: String,
     /// The certificate's private key in PEM format.
@@ -91,13 +92,16 @@ pub fn expires(certificate: &str) -> Option<i64> {
 pub struct RejectedTlsConnection {
     reason: io::Error,
     /// The connection, if it does not use TLS. Its client can still be told so.
-    pub(crate) plain: Option<TcpStream>,
+    pub(crate) plaintext_stream: Option<TcpStream>,
 }
 
 impl From<io::Error> for RejectedTlsConnection {
     fn from(reason: io::Error) -> Self {
         let plain = None;
-        Self { reason, plain }
+        Self {
+            reason,
+            plaintext_stream: plain,
+        }
     }
 }
 
@@ -125,11 +129,11 @@ pub struct TlsContext {
     settings: TlsSettings,
     server: Option<RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
     /// For slaves and members of a group, if they need a certificate.
-    peers: Option<RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
+    server_config_for_replicas: Option<RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
     client: Option<RwLock<LoadedTlsConfig<rustls::ClientConfig>>>,
     loaded_files: Mutex<Vec<FileFingerprint>>,
     failed_handshakes: AtomicU64,
-    rejection_log: Mutex<TlsRejectionLogThrottle>,
+    rejection_log_throttle: Mutex<TlsRejectionLogThrottle>,
 }
 
 impl std::fmt::Debug for TlsContext {
@@ -168,7 +172,7 @@ impl TlsContext {
     /// # Errors
     ///
     /// If a required certificate, key or authority is missing or unusable.
-    pub fn from_pem(texts: &PemBundle) -> Result<Arc<Self>, TlsSetupError> {
+    pub fn from_pem(texts: &ClientTlsPemBundle) -> Result<Arc<Self>, TlsSetupError> {
         let client = certificates::client_from_pem(texts)?;
         Ok(Arc::new(Self::without_files(Some(client))))
     }
@@ -180,11 +184,11 @@ impl TlsContext {
                 ..TlsSettings::default()
             },
             server: None,
-            peers: None,
+            server_config_for_replicas: None,
             client: client.map(RwLock::new),
             loaded_files: Mutex::default(),
             failed_handshakes: AtomicU64::new(0),
-            rejection_log: Mutex::default(),
+            rejection_log_throttle: Mutex::default(),
         }
     }
 
@@ -196,7 +200,7 @@ impl TlsContext {
         } else {
             None
         };
-        let peers = if accepts && settings.peer_auth {
+        let peers = if accepts && settings.requires_cert_from_servers {
             Some(RwLock::new(certificates::server_for_peers(&settings)?))
         } else {
             None
@@ -209,11 +213,11 @@ impl TlsContext {
         Ok(Self {
             settings,
             server,
-            peers,
+            server_config_for_replicas: peers,
             client,
             loaded_files: Mutex::new(seen),
             failed_handshakes: AtomicU64::new(0),
-            rejection_log: Mutex::default(),
+            rejection_log_throttle: Mutex::default(),
         })
     }
 
@@ -235,7 +239,7 @@ impl TlsContext {
 
     /// Whether other servers need a certificate, even if clients need none.
     pub fn checks_peers(&self) -> bool {
-        self.peers.is_some()
+        self.server_config_for_replicas.is_some()
     }
 
     /// Whether this server verifies other servers, on incoming and on outgoing connections.
@@ -253,8 +257,14 @@ impl TlsContext {
 
     /// When the first of the certificates from files expires, in seconds since 1970.
     pub fn expires(&self) -> Option<i64> {
-        let server = self.server.as_ref().and_then(|s| s.read().not_after);
-        let client = self.client.as_ref().and_then(|c| c.read().not_after);
+        let server = self
+            .server
+            .as_ref()
+            .and_then(|s| s.read().certificate_expiry_unix_secs);
+        let client = self
+            .client
+            .as_ref()
+            .and_then(|c| c.read().certificate_expiry_unix_secs);
         server.into_iter().chain(client).min()
     }
 
@@ -279,7 +289,7 @@ impl TlsContext {
         let server =
             server.map(|s| Ok::<_, TlsSetupError>((s, certificates::server(&self.settings)?)));
         let peers = self
-            .peers
+            .server_config_for_replicas
             .as_ref()
             .map(|p| Ok::<_, TlsSetupError>((p, certificates::server_for_peers(&self.settings)?)));
         let client = self.client.as_ref();
@@ -358,7 +368,7 @@ impl TlsContext {
                     io::ErrorKind::PermissionDenied,
                     format!("it does not use TLS, which {setting} requires"),
                 ),
-                plain: Some(stream),
+                plaintext_stream: Some(stream),
             })
         };
         let accepted = match (first == [HANDSHAKE], server) {
@@ -394,7 +404,10 @@ impl TlsContext {
     ) -> io::Result<MaybeTlsStream> {
         let (config, servers) = {
             let loaded = server.read();
-            (Arc::clone(&loaded.config), loaded.server_verifier.clone())
+            (
+                Arc::clone(&loaded.config),
+                loaded.peer_server_cert_verifier.clone(),
+            )
         };
         // The state of a handshake is large. Connections without one should not pay for it.
         let handshake = Box::pin(TlsAcceptor::from(config).accept(TcpStreamUnderTls(stream)));
@@ -407,7 +420,7 @@ impl TlsContext {
     }
 
     fn is_for_peers(&self, server: &RwLock<LoadedTlsConfig<rustls::ServerConfig>>) -> bool {
-        let peers = self.peers.as_ref();
+        let peers = self.server_config_for_replicas.as_ref();
         peers.is_some_and(|peers| std::ptr::eq(peers, server))
     }
 
@@ -433,7 +446,10 @@ impl TlsContext {
         &self,
         stream: TcpStream,
     ) -> Result<MaybeTlsStream, RejectedTlsConnection> {
-        let server = self.peers.as_ref().or(self.server.as_ref());
+        let server = self
+            .server_config_for_replicas
+            .as_ref()
+            .or(self.server.as_ref());
         self.accept_with_or_log(stream, server).await
     }
 
@@ -449,7 +465,11 @@ impl TlsContext {
             && refused.reason.kind() != io::ErrorKind::UnexpectedEof
         {
             let peer = crate::listen::canonical(peer);
-            if self.rejection_log.lock().is_due(peer.ip(), Instant::now()) {
+            if self
+                .rejection_log_throttle
+                .lock()
+                .is_due(peer.ip(), Instant::now())
+            {
                 tracing::warn!(%peer, "a connection was refused: {}", refused.reason);
             }
         }

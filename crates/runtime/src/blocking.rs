@@ -10,16 +10,16 @@ thread_local! {
 /// `await`. It does nothing without debug assertions.
 #[derive(Debug)]
 #[must_use]
-pub struct NonBlockingGuard(bool);
+pub struct ForbidBlockingGuard(bool);
 
-impl NonBlockingGuard {
+impl ForbidBlockingGuard {
     #[inline]
     pub fn enter() -> Self {
         Self(cfg!(debug_assertions) && MAY_BLOCK.replace(false))
     }
 }
 
-impl Drop for NonBlockingGuard {
+impl Drop for ForbidBlockingGuard {
     #[inline]
     fn drop(&mut self) {
         if cfg!(debug_assertions) {

@@ -44,9 +44,9 @@ macro_rules! delegate {
 
 /// A listening socket that belongs to no runtime yet.
 #[derive(Debug)]
-pub struct BoundListener(Listener<std::net::TcpListener>);
+pub struct UnregisteredTcpListener(Listener<std::net::TcpListener>);
 
-impl BoundListener {
+impl UnregisteredTcpListener {
     /// Listens on this address. `[::]` includes IPv4.
     pub fn bind(address: SocketAddr) -> io::Result<Self> {
         #[cfg(feature = "simulation")]

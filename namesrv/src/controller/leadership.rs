@@ -4,42 +4,42 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use controller::election::Controller;
-use controller::table::{BrokerGroupCompareAndSet, BrokerGroupTable};
-use protocol::controller::{BrokerGroupState, ElectionTimeout};
+use controller::table::{BrokerGroupStateCompareAndSet, BrokerGroupStateTable};
+use protocol::controller::{ControllerBrokerGroupState, ElectionTimeout};
 
 /// Limit of the table as JSON, so that an entry fits into a frame. A group takes about 600 bytes.
 const MAX_TABLE_BYTES: usize = 4 * 1024 * 1024;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the controller's table is full: remove old groups with `mqadmin cleanBrokerMetadata`")]
-pub(super) struct BrokerGroupTableFull;
+pub(super) struct BrokerGroupTableFullError;
 
 /// An entry that is in the log and not committed.
 struct BrokerGroupTableProposal {
-    index: u64,
-    table: BrokerGroupTable,
+    raft_index: u64,
+    table: BrokerGroupStateTable,
     changed_groups: BTreeSet<String>,
 }
 
 pub(super) struct ControllerLeaderState {
     pub(super) term: u64,
-    pub(super) controller: Controller,
+    pub(super) master_elector: Controller,
     /// The committed table.
-    pub(super) table: BrokerGroupTable,
-    leads_since: Duration,
+    pub(super) committed_table: BrokerGroupStateTable,
+    leader_since: Duration,
     election_timeout: ElectionTimeout,
     /// Changes for the next entry, by group.
-    staged: BTreeMap<String, BrokerGroupCompareAndSet>,
-    proposal: Option<BrokerGroupTableProposal>,
+    staged_changes_by_broker_name: BTreeMap<String, BrokerGroupStateCompareAndSet>,
+    uncommitted_proposal: Option<BrokerGroupTableProposal>,
     /// The size of all rows as JSON, with staged and proposed changes.
-    table_bytes: usize,
+    table_json_bytes: usize,
     /// How many followers make a majority with the leader.
-    followers_needed: usize,
+    followers_needed_for_quorum: usize,
     /// For each follower, when the newest heartbeat that it has answered was sent.
-    follower_confirmed_at: BTreeMap<u64, Duration>,
+    heartbeat_acked_at_by_follower: BTreeMap<u64, Duration>,
 }
 
-fn row_bytes(row: &BrokerGroupState) -> usize {
+fn row_bytes(row: &ControllerBrokerGroupState) -> usize {
     serde_json::to_vec(row).map_or(0, |json| json.len())
 }
 
@@ -47,28 +47,31 @@ impl ControllerLeaderState {
     /// `table` has all entries of earlier terms.
     pub(super) fn new(
         term: u64,
-        table: BrokerGroupTable,
+        table: BrokerGroupStateTable,
         voters: usize,
         election_timeout: ElectionTimeout,
         now: Duration,
     ) -> Self {
         Self {
             term,
-            controller: Controller::new(now),
-            table_bytes: table.rows().map(row_bytes).sum(),
-            table,
-            leads_since: now,
+            master_elector: Controller::new(now),
+            table_json_bytes: table.rows().map(row_bytes).sum(),
+            committed_table: table,
+            leader_since: now,
             election_timeout,
-            staged: BTreeMap::new(),
-            proposal: None,
-            followers_needed: voters / 2,
-            follower_confirmed_at: BTreeMap::new(),
+            staged_changes_by_broker_name: BTreeMap::new(),
+            uncommitted_proposal: None,
+            followers_needed_for_quorum: voters / 2,
+            heartbeat_acked_at_by_follower: BTreeMap::new(),
         }
     }
 
     /// Notes that a follower was still in this term after `sent_at`.
     pub(super) fn confirm(&mut self, follower: u64, sent_at: Duration) {
-        let confirmed = self.follower_confirmed_at.entry(follower).or_default();
+        let confirmed = self
+            .heartbeat_acked_at_by_follower
+            .entry(follower)
+            .or_default();
         *confirmed = sent_at.max(*confirmed);
     }
 
@@ -80,65 +83,75 @@ impl ControllerLeaderState {
     /// Whether a response may extend the lease of this group's master. The next leader waits for
     /// the group's election timeout, which may be shorter than that of the name servers.
     pub(super) fn has_lease_for(&self, group: &str, now: Duration) -> bool {
-        let is_recent = |row: &BrokerGroupState| {
+        let is_recent = |row: &ControllerBrokerGroupState| {
             self.is_confirmed_within(row.election_timeout.leader_lease(), now)
         };
-        self.table.get(group).is_none_or(is_recent)
+        self.committed_table.get(group).is_none_or(is_recent)
     }
 
     fn is_confirmed_within(&self, lease: Duration, now: Duration) -> bool {
-        let recent =
-            (self.follower_confirmed_at.values()).filter(|sent_at| now < **sent_at + lease);
-        recent.count() >= self.followers_needed
+        let recent = (self.heartbeat_acked_at_by_follower.values())
+            .filter(|sent_at| now < **sent_at + lease);
+        recent.count() >= self.followers_needed_for_quorum
     }
 
     /// Whether the leader has no lease, and is not just waiting for its first one.
     pub(super) fn is_cut_off(&self, now: Duration) -> bool {
-        !self.has_lease(now) && now >= self.leads_since + self.election_timeout.leader_lease()
+        !self.has_lease(now) && now >= self.leader_since + self.election_timeout.leader_lease()
     }
 
     /// Whether the outcome of a change of this group is unknown.
     pub(super) fn is_changing(&self, group: &str) -> bool {
-        self.staged.contains_key(group)
-            || (self.proposal.as_ref())
+        self.staged_changes_by_broker_name.contains_key(group)
+            || (self.uncommitted_proposal.as_ref())
                 .is_some_and(|proposal| proposal.changed_groups.contains(group))
     }
 
     /// Adds a change to the next entry. Its group must not be changing.
     pub(super) fn stage(
         &mut self,
-        change: BrokerGroupCompareAndSet,
-    ) -> Result<(), BrokerGroupTableFull> {
+        change: BrokerGroupStateCompareAndSet,
+    ) -> Result<(), BrokerGroupTableFullError> {
         debug_assert!(!self.is_changing(&change.broker_name));
-        let old = self.table.get(&change.broker_name).map_or(0, row_bytes);
+        let old = self
+            .committed_table
+            .get(&change.broker_name)
+            .map_or(0, row_bytes);
         let new = change.state.as_ref().map_or(0, row_bytes);
-        let bytes = self.table_bytes + new - old;
+        let bytes = self.table_json_bytes + new - old;
         if new > old && bytes > MAX_TABLE_BYTES {
-            return Err(BrokerGroupTableFull);
+            return Err(BrokerGroupTableFullError);
         }
-        self.table_bytes = bytes;
-        self.staged.insert(change.broker_name.clone(), change);
+        self.table_json_bytes = bytes;
+        self.staged_changes_by_broker_name
+            .insert(change.broker_name.clone(), change);
         Ok(())
     }
 
     /// The table for the entry `index`, unless an entry is in flight. Without changes there is one
     /// only if it `is_needed` to compact the log.
-    pub(super) fn propose(&mut self, index: u64, is_needed: bool) -> Option<&BrokerGroupTable> {
-        if self.proposal.is_some() || self.staged.is_empty() && !is_needed {
+    pub(super) fn propose(
+        &mut self,
+        index: u64,
+        is_needed: bool,
+    ) -> Option<&BrokerGroupStateTable> {
+        if self.uncommitted_proposal.is_some()
+            || self.staged_changes_by_broker_name.is_empty() && !is_needed
+        {
             return None;
         }
-        let (mut table, mut changed_groups) = (self.table.clone(), BTreeSet::new());
-        for (group, change) in std::mem::take(&mut self.staged) {
+        let (mut table, mut changed_groups) = (self.committed_table.clone(), BTreeSet::new());
+        for (group, change) in std::mem::take(&mut self.staged_changes_by_broker_name) {
             let is_applied = table.apply(change);
             debug_assert!(is_applied, "a group has one change at a time");
             changed_groups.insert(group);
         }
         let proposal = BrokerGroupTableProposal {
-            index,
+            raft_index: index,
             table,
             changed_groups,
         };
-        Some(&self.proposal.insert(proposal).table)
+        Some(&self.uncommitted_proposal.insert(proposal).table)
     }
 
     /// Notes that the log is committed up to `index`. Returns the rows that have changed, each with
@@ -146,15 +159,21 @@ impl ControllerLeaderState {
     pub(super) fn commit(
         &mut self,
         index: u64,
-    ) -> Vec<(Option<BrokerGroupState>, BrokerGroupState)> {
-        let Some(proposal) = self.proposal.take_if(|proposal| proposal.index <= index) else {
+    ) -> Vec<(
+        Option<ControllerBrokerGroupState>,
+        ControllerBrokerGroupState,
+    )> {
+        let Some(proposal) = self
+            .uncommitted_proposal
+            .take_if(|proposal| proposal.raft_index <= index)
+        else {
             return Vec::new();
         };
-        let old = std::mem::replace(&mut self.table, proposal.table);
+        let old = std::mem::replace(&mut self.committed_table, proposal.table);
         let rows = proposal
             .changed_groups
             .iter()
-            .filter_map(|g| self.table.get(g));
+            .filter_map(|g| self.committed_table.get(g));
         rows.map(|row| (old.get(&row.broker_name).cloned(), row.clone()))
             .collect()
     }
@@ -162,7 +181,7 @@ impl ControllerLeaderState {
 
 #[cfg(test)]
 mod tests {
-    use protocol::controller::{Election, ElectionReason};
+    use protocol::controller::{ElectionReason, MasterElectionRecord};
 
     use super::*;
 
@@ -172,11 +191,11 @@ mod tests {
 
     fn leadership(voters: usize, timeout_ms: u32) -> ControllerLeaderState {
         let timeout = ElectionTimeout::from_millis(timeout_ms);
-        ControllerLeaderState::new(1, BrokerGroupTable::default(), voters, timeout, ms(0))
+        ControllerLeaderState::new(1, BrokerGroupStateTable::default(), voters, timeout, ms(0))
     }
 
-    fn creation(group: &str, cluster: String) -> BrokerGroupCompareAndSet {
-        let state = BrokerGroupState {
+    fn creation(group: &str, cluster: String) -> BrokerGroupStateCompareAndSet {
+        let state = ControllerBrokerGroupState {
             leaving_in_sync: Default::default(),
             cluster,
             broker_name: group.to_owned(),
@@ -188,13 +207,13 @@ mod tests {
             election_timeout: ElectionTimeout::default(),
             in_sync: BTreeSet::new(),
             members: BTreeMap::new(),
-            election: Election {
+            election: MasterElectionRecord {
                 reason: ElectionReason::Created,
                 previous_master: None,
                 time_ms: 0,
             },
         };
-        BrokerGroupCompareAndSet {
+        BrokerGroupStateCompareAndSet {
             broker_name: group.to_owned(),
             expected_version: None,
             state: Some(state),
@@ -216,7 +235,7 @@ mod tests {
     #[test]
     fn the_lease_for_a_group_follows_from_the_timeout_of_that_group() {
         let mut leader = leadership(3, 40_000);
-        assert!(leader.table.apply(creation("a", String::new())));
+        assert!(leader.committed_table.apply(creation("a", String::new())));
         leader.confirm(2, ms(100));
         assert!(leader.has_lease_for("a", ms(599)) && !leader.has_lease_for("a", ms(600)));
         assert!(leader.has_lease(ms(10_099)) && !leader.has_lease(ms(10_100)));
@@ -232,7 +251,7 @@ mod tests {
         leader.stage(creation("b", String::new())).unwrap();
         assert!(leader.propose(6, true).is_none());
         assert!(leader.commit(4).is_empty());
-        assert!(leader.is_changing("a") && leader.table.get("a").is_none());
+        assert!(leader.is_changing("a") && leader.committed_table.get("a").is_none());
         assert_eq!(leader.commit(5).len(), 1);
         assert!(!leader.is_changing("a") && leader.is_changing("b"));
         assert_eq!(leader.propose(6, false).unwrap().rows().len(), 2);
@@ -245,7 +264,7 @@ mod tests {
         leader.stage(creation("a", half())).unwrap();
         assert_eq!(
             leader.stage(creation("b", half())),
-            Err(BrokerGroupTableFull)
+            Err(BrokerGroupTableFullError)
         );
         assert!(!leader.is_changing("b"));
     }

@@ -11,7 +11,7 @@ use broker_raft::entry::{
     HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
     RaftLogCompactionPoint,
 };
-use controller::table::BrokerGroupTable;
+use controller::table::BrokerGroupStateTable;
 use serde::{Deserialize, Serialize};
 
 use crate::kv_config::{read_if_exists, write_atomically};
@@ -160,11 +160,11 @@ impl ControllerRaftLog {
     }
 
     /// The table of the last entry that has one.
-    pub(super) fn last_table(&self) -> io::Result<BrokerGroupTable> {
+    pub(super) fn last_table(&self) -> io::Result<BrokerGroupStateTable> {
         let mut frames = self.contents.entries.iter().rev().map(|e| &e.frame);
         match frames.find(|frame| *frame != EMPTY_FRAME) {
             Some(frame) => Ok(serde_json::from_str(frame)?),
-            None => Ok(BrokerGroupTable::default()),
+            None => Ok(BrokerGroupStateTable::default()),
         }
     }
 
@@ -228,7 +228,7 @@ impl RaftEntryLog for ControllerRaftLog {
             index,
             term: stored.term,
             phy_offset: stored.position,
-            len: u32::try_from(stored.frame.len()).ok()?,
+            frame_len: u32::try_from(stored.frame.len()).ok()?,
             kind: kind_of(&stored.frame),
         })
     }
@@ -248,7 +248,8 @@ impl RaftEntryLog for ControllerRaftLog {
     fn verify(&self, entry: &RaftEntryDescriptor, frame: &[u8]) -> bool {
         std::str::from_utf8(frame).is_ok_and(|frame| {
             entry.kind == kind_of(frame)
-                && (frame == EMPTY_FRAME || serde_json::from_str::<BrokerGroupTable>(frame).is_ok())
+                && (frame == EMPTY_FRAME
+                    || serde_json::from_str::<BrokerGroupStateTable>(frame).is_ok())
         })
     }
 
@@ -275,7 +276,7 @@ impl RaftEntryLog for ControllerRaftLog {
             index,
             term,
             phy_offset: self.end(),
-            len: EMPTY_FRAME.len() as u32,
+            frame_len: EMPTY_FRAME.len() as u32,
             kind,
         };
         self.push(&entry, EMPTY_FRAME.to_owned())?;
@@ -308,7 +309,7 @@ impl RaftEntryLog for ControllerRaftLog {
 
 #[cfg(test)]
 mod tests {
-    use broker_raft::entry::{Membership, RaftMemberRecoveryState};
+    use broker_raft::entry::{Membership, RaftMemberDataLossState};
 
     use super::*;
 
@@ -319,9 +320,9 @@ mod tests {
             term: 1,
             vote: 1,
             commit: 0,
-            recovery_state: RaftMemberRecoveryState::Recovered,
-            session: 1,
-            memberships: vec![(0, Membership::of_voters([(1, String::new())]))],
+            data_loss_state: RaftMemberDataLossState::Recovered,
+            incarnation: 1,
+            memberships_by_start_index: vec![(0, Membership::of_voters([(1, String::new())]))],
         };
         file.save(&state).unwrap();
         for frame in frames {
@@ -329,7 +330,7 @@ mod tests {
                 index: log.last_index() + 1,
                 term: 1,
                 phy_offset: log.end(),
-                len: frame.len() as u32,
+                frame_len: frame.len() as u32,
                 kind: kind_of(frame),
             };
             assert!(log.verify(&entry, frame.as_bytes()));

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_raft::entry::{Membership, RaftEntryKind, RaftEntryLog as _};
-use broker_raft::gate::RaftProposalGate;
+use broker_raft::gate::RaftProposalSequencer;
 use broker_raft::member::{
     LEADERLESS_ELECTION_TICKS, RaftMember, RaftMemberError, RaftRole, RaftSettings, TICK_MS,
     ticks_in,
 };
 use broker_raft::message::{RaftPeerMessage, RaftPeerMessageType};
 use bytes::Bytes;
-use protocol::controller::BrokerGroupState;
+use protocol::controller::ControllerBrokerGroupState;
 use remoting::LogThrottle;
 use runtime::sync::mpsc::{Receiver, RecvTimeoutError};
 use tokio::sync::mpsc;
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::leadership::ControllerLeaderState;
 use super::log::{self, ControllerRaftLog, ControllerStoreError, HardStateFile};
 use super::settings::ControllerSettings;
-use super::state::SharedControllerState;
+use super::state::SharedControllerLeadershipState;
 use super::transport::{self, ControllerRaftThreadEvent};
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
@@ -36,7 +36,7 @@ const MAX_LOG_ENTRIES: usize = 32;
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RaftThreadError {
+pub(super) enum ControllerRaftDriverError {
     #[error(transparent)]
     Store(#[from] ControllerStoreError),
     #[error(transparent)]
@@ -45,7 +45,7 @@ pub(super) enum RaftThreadError {
     Member(RaftMemberError),
 }
 
-impl From<RaftMemberError> for RaftThreadError {
+impl From<RaftMemberError> for ControllerRaftDriverError {
     fn from(error: RaftMemberError) -> Self {
         match error {
             RaftMemberError::Io(error) => Self::Io(error),
@@ -54,26 +54,26 @@ impl From<RaftMemberError> for RaftThreadError {
     }
 }
 
-pub(super) struct RaftThread {
+pub(super) struct ControllerRaftDriver {
     settings: Arc<ControllerSettings>,
-    shared: Arc<SharedControllerState>,
+    shared: Arc<SharedControllerLeadershipState>,
     /// The queue of each other peer.
-    outboxes: BTreeMap<u64, mpsc::Sender<Bytes>>,
+    outbox_by_peer_id: BTreeMap<u64, mpsc::Sender<Bytes>>,
     member: RaftMember<ControllerRaftLog, HardStateFile>,
-    gate: Arc<RaftProposalGate>,
+    proposal_sequencer: Arc<RaftProposalSequencer>,
     /// Ticks since the last message of the leader.
     leader_silent_ticks: u64,
 }
 
-impl RaftThread {
+impl ControllerRaftDriver {
     pub(super) fn open(
         settings: Arc<ControllerSettings>,
-        shared: Arc<SharedControllerState>,
+        shared: Arc<SharedControllerLeadershipState>,
         outboxes: BTreeMap<u64, mpsc::Sender<Bytes>>,
-    ) -> Result<Self, RaftThreadError> {
+    ) -> Result<Self, ControllerRaftDriverError> {
         let (log, file, saved) = log::open(&settings.directory, settings.identity())?;
         // Only one entry is in flight, so the gate needs no limit.
-        let gate = Arc::new(RaftProposalGate::new(u64::MAX));
+        let gate = Arc::new(RaftProposalSequencer::new(u64::MAX));
         let raft = RaftSettings {
             id: settings.raft_id,
             // Addresses always come from the configuration.
@@ -82,7 +82,7 @@ impl RaftThread {
             election_timeout: settings.election_timeout.duration(),
             may_have_lost_entries: false,
             now_ms: runtime::time::unix_ms().unsigned_abs(),
-            seed: fastrand::u64(..),
+            election_timeout_seed: fastrand::u64(..),
         };
         let mut member = RaftMember::new(raft, saved, log, file, Arc::clone(&gate))?;
         if settings.peers.len() == 1 {
@@ -94,9 +94,9 @@ impl RaftThread {
         Ok(Self {
             settings,
             shared,
-            outboxes,
+            outbox_by_peer_id: outboxes,
             member,
-            gate,
+            proposal_sequencer: gate,
             leader_silent_ticks: 0,
         })
     }
@@ -105,16 +105,16 @@ impl RaftThread {
     /// files, as a new process would.
     pub(super) fn run(self, events: &Receiver<ControllerRaftThreadEvent>) {
         let (settings, shared) = (Arc::clone(&self.settings), Arc::clone(&self.shared));
-        let outboxes = self.outboxes.clone();
+        let outboxes = self.outbox_by_peer_id.clone();
         let mut outage = LogThrottle::default();
         let mut opened = Ok(self);
         loop {
             let ended = opened.and_then(|mut thread| thread.serve(events));
             {
                 let mut state = shared.state.lock();
-                (state.followed_leader, state.leadership) = (None, None);
+                (state.followed_leader_id, state.leadership) = (None, None);
             }
-            shared.round_ended.notify_waiters();
+            shared.raft_loop_iteration_ended.notify_waiters();
             let Err(error) = ended else { return };
             if outage.record_failure(Instant::now(), &error.to_string()) {
                 let directory = settings.directory.display();
@@ -137,7 +137,7 @@ impl RaftThread {
     fn serve(
         &mut self,
         events: &Receiver<ControllerRaftThreadEvent>,
-    ) -> Result<(), RaftThreadError> {
+    ) -> Result<(), ControllerRaftDriverError> {
         let mut next_tick = Instant::now();
         loop {
             match events.recv_timeout(next_tick.saturating_duration_since(Instant::now())) {
@@ -179,7 +179,7 @@ impl RaftThread {
     fn step(&mut self, message: RaftPeerMessage, frames: &[u8]) -> Result<(), RaftMemberError> {
         // A member with an empty volume may have voted in a later term, so it confirms nothing.
         if message.kind == RaftPeerMessageType::HeartbeatResponse
-            && !message.is_recovering
+            && !message.is_sender_recovering
             && let Ok(stamp) = <[u8; 8]>::try_from(message.context.as_slice())
             && let Some(own) = &mut self.shared.state.lock().leadership
             && own.term == message.term
@@ -198,7 +198,7 @@ impl RaftThread {
     }
 
     /// Does what the member asks for, until all entries are synced.
-    fn finish_round(&mut self) -> Result<(), RaftThreadError> {
+    fn finish_round(&mut self) -> Result<(), ControllerRaftDriverError> {
         loop {
             self.publish()?;
             self.propose()?;
@@ -218,15 +218,15 @@ impl RaftThread {
     }
 
     /// Shows the role and what is committed to the tasks of requests.
-    fn publish(&mut self) -> Result<(), RaftThreadError> {
+    fn publish(&mut self) -> Result<(), ControllerRaftDriverError> {
         let (role, applied) = (self.member.role(), self.member.compactable());
         let leads = role.role == RaftRole::Leading;
         let followed = role
             .leader
             .filter(|leader| *leader != self.settings.raft_id);
         let mut state = self.shared.state.lock();
-        let is_new_leader = followed.is_some() && followed != state.followed_leader;
-        (state.term, state.followed_leader) = (role.term, followed);
+        let is_new_leader = followed.is_some() && followed != state.followed_leader_id;
+        (state.term, state.followed_leader_id) = (role.term, followed);
         let ended = (state.leadership).take_if(|own| !leads || own.term != role.term);
         let begins = leads && state.leadership.is_none();
         if begins {
@@ -241,11 +241,11 @@ impl RaftThread {
         for (old, row) in &changed {
             if old.as_ref().is_none_or(|old| old.epoch != row.epoch) {
                 let reason = row.election.reason.to_string();
-                *state.elections_by_reason.entry(reason).or_default() += 1;
+                *state.master_elections_by_reason.entry(reason).or_default() += 1;
             }
         }
         drop(state);
-        self.shared.round_ended.notify_waiters();
+        self.shared.raft_loop_iteration_ended.notify_waiters();
 
         if ended.is_some() {
             tracing::warn!("controller: no longer the leader");
@@ -265,8 +265,8 @@ impl RaftThread {
     }
 
     /// Proposes the staged changes as one entry.
-    fn propose(&mut self) -> Result<(), RaftThreadError> {
-        if self.gate.check().is_err() {
+    fn propose(&mut self) -> Result<(), ControllerRaftDriverError> {
+        if self.proposal_sequencer.check().is_err() {
             return Ok(());
         }
         let log = self.member.log_mut();
@@ -283,7 +283,9 @@ impl RaftThread {
             (term, serde_json::to_string(table).map_err(io::Error::from)?)
         };
         let (kind, length) = (RaftEntryKind::Tables, frame.len() as u32);
-        let stamped = self.gate.stamp_as(term, index, kind, log.end(), length);
+        let stamped = self
+            .proposal_sequencer
+            .stamp_as(term, index, kind, log.end(), length);
         log.set_proposed(frame);
         self.member.propose_pending()?;
         // Otherwise the commit of another entry with this index would pass for that of the table.
@@ -299,7 +301,7 @@ impl RaftThread {
             let now_us = u64::try_from(self.shared.now().as_micros()).unwrap_or(u64::MAX);
             message.context = now_us.to_be_bytes().to_vec();
         }
-        if let Some(outbox) = self.outboxes.get(&message.to)
+        if let Some(outbox) = self.outbox_by_peer_id.get(&message.to)
             && let Ok(place) = outbox.try_reserve()
             && let Ok(body) = transport::encode(&message, self.member.log())
         {
@@ -308,7 +310,7 @@ impl RaftThread {
     }
 }
 
-fn log_change(old: Option<&BrokerGroupState>, row: &BrokerGroupState) {
+fn log_change(old: Option<&ControllerBrokerGroupState>, row: &ControllerBrokerGroupState) {
     let (group, in_sync) = (row.broker_name.escape_debug(), &row.in_sync);
     if old.is_none_or(|old| old.epoch != row.epoch) {
         let (master, epoch, reason) = (row.master, row.epoch, row.election.reason);

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use controller::election::{ControllerAdminError, HeartbeatError, PromotionOutcome};
-use controller::table::BrokerGroupCompareAndSet;
+use controller::election::{ControllerAdminError, MasterPromotionOutcome, ReplicaHeartbeatError};
+use controller::table::BrokerGroupStateCompareAndSet;
 use protocol::body::BrokerMemberGroup;
 use protocol::controller::admin::{
     BrokerReplicasInfo, CleanControllerBrokerDataRequestHeader, ElectMasterRequestHeader,
@@ -17,7 +17,7 @@ use protocol::controller::admin::{
     ReplicasInfo, SyncStateSet,
 };
 use protocol::controller::{
-    BrokerGroupFailoverStatus, BrokerGroupState, FORWARD_TO, ReplicaHeartbeat, ReplicaId,
+    BrokerGroupFailoverStatus, ControllerBrokerGroupState, FORWARD_TO, ReplicaHeartbeat, ReplicaId,
     ReportedReplicaRole,
 };
 use protocol::{RemotingCommand, request_code as request, response_code as response};
@@ -29,9 +29,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::leadership::{BrokerGroupTableFull, ControllerLeaderState};
+use super::leadership::{BrokerGroupTableFullError, ControllerLeaderState};
 use super::settings::{ControllerPeer, ControllerSettings};
-use super::state::SharedControllerState;
+use super::state::SharedControllerLeadershipState;
 use super::transport::{self, ControllerRaftThreadEvent, IDENTITY_FIELD};
 
 /// The requests that everybody may send. Like routes, they show addresses and change nothing.
@@ -85,11 +85,11 @@ enum ControllerRequestError {
     #[error("{0}")]
     Invalid(String),
     #[error(transparent)]
-    Heartbeat(#[from] HeartbeatError),
+    Heartbeat(#[from] ReplicaHeartbeatError),
     #[error(transparent)]
     Group(#[from] ControllerAdminError),
     #[error(transparent)]
-    Full(#[from] BrokerGroupTableFull),
+    Full(#[from] BrokerGroupTableFullError),
 }
 
 use ControllerRequestError::{NoLeader, NotLeader, OutcomeUnknown};
@@ -107,7 +107,7 @@ impl ControllerRequestError {
             Self::Unsigned | Self::Uncertified => response::NO_PERMISSION,
             Self::Busy => response::SYSTEM_BUSY,
             Self::Full(_) => response::SYSTEM_ERROR,
-            Self::Heartbeat(HeartbeatError::DuplicateId { .. }) => {
+            Self::Heartbeat(ReplicaHeartbeatError::DuplicateId { .. }) => {
                 response::CONTROLLER_BROKER_ID_INVALID
             }
             Self::Invalid(_) | Self::Heartbeat(_) => response::CONTROLLER_INVALID_REQUEST,
@@ -125,15 +125,15 @@ impl ControllerRequestError {
 /// What has come through a connection of the controller's port.
 #[derive(Default)]
 pub(crate) struct ControllerConnectionState {
-    has_heartbeats: bool,
+    has_received_heartbeats: bool,
     /// The Raft id of the name server at the other end.
     raft_peer_id: Option<u64>,
 }
 
 /// The service of the controller's port.
-pub(super) struct ControllerPortService(pub(super) Arc<ControllerRequestProcessor>);
+pub(super) struct ControllerRemotingService(pub(super) Arc<ControllerRequestProcessor>);
 
-impl RemotingService for ControllerPortService {
+impl RemotingService for ControllerRemotingService {
     type ConnectionState = ControllerConnectionState;
 
     fn request(
@@ -147,15 +147,15 @@ impl RemotingService for ControllerPortService {
     }
 
     fn closed(&self, connection: &Arc<Connection>, local: &mut ControllerConnectionState) {
-        if local.has_heartbeats
+        if local.has_received_heartbeats
             && let Some(own) = &mut self.0.shared.state.lock().leadership
         {
-            own.controller.connection_closed(connection.id());
+            own.master_elector.connection_closed(connection.id());
         }
         if let Some(peer) = local.raft_peer_id {
             let _ = self
                 .0
-                .events
+                .raft_thread_events
                 .send(ControllerRaftThreadEvent::PeerLost(peer));
         }
     }
@@ -163,25 +163,25 @@ impl RemotingService for ControllerPortService {
 
 pub(crate) struct ControllerRequestProcessor {
     settings: Arc<ControllerSettings>,
-    pub(super) shared: Arc<SharedControllerState>,
-    pub(super) events: Sender<ControllerRaftThreadEvent>,
+    pub(super) shared: Arc<SharedControllerLeadershipState>,
+    pub(super) raft_thread_events: Sender<ControllerRaftThreadEvent>,
     tls: Arc<TlsContext>,
     /// For forwarded requests. They keep the signature of their sender: a name server signs only
     /// what it has written itself.
-    pub(super) client: RemotingClient,
+    pub(super) forwarding_client: RemotingClient,
     /// The requests that are waiting.
     pub(super) tasks: TaskTracker,
     shutdown: CancellationToken,
     /// Separate limits, so that reads, which need no account, cannot keep the others out.
-    waiting_reads: Arc<Semaphore>,
-    waiting_messages: Arc<Semaphore>,
-    waiting_changes: Arc<Semaphore>,
+    pending_read_permits: Arc<Semaphore>,
+    pending_raft_message_permits: Arc<Semaphore>,
+    pending_change_permits: Arc<Semaphore>,
 }
 
 impl ControllerRequestProcessor {
     pub(super) fn new(
         settings: Arc<ControllerSettings>,
-        shared: Arc<SharedControllerState>,
+        shared: Arc<SharedControllerLeadershipState>,
         events: Sender<ControllerRaftThreadEvent>,
         tls: Arc<TlsContext>,
         client: RemotingClient,
@@ -191,14 +191,14 @@ impl ControllerRequestProcessor {
         Self {
             settings,
             shared,
-            events,
+            raft_thread_events: events,
             tls,
-            client,
+            forwarding_client: client,
             tasks: TaskTracker::new(),
             shutdown,
-            waiting_reads: limit(),
-            waiting_messages: limit(),
-            waiting_changes: limit(),
+            pending_read_permits: limit(),
+            pending_raft_message_permits: limit(),
+            pending_change_permits: limit(),
         }
     }
 
@@ -237,7 +237,7 @@ impl ControllerRequestProcessor {
             }
             (request::CONTROLLER_MEMBER_HEARTBEAT, Some(local)) => {
                 self.authorize(connection, view)?;
-                let permit = reserve(&self.waiting_changes, view)?;
+                let permit = reserve(&self.pending_change_permits, view)?;
                 let command = view.to_command();
                 let addressee = command.ext(FORWARD_TO);
                 if addressee.is_some_and(|name| self.followed().is_some_and(|p| p.name == name)) {
@@ -248,7 +248,7 @@ impl ControllerRequestProcessor {
                 let report: ReplicaHeartbeat = command.json().map_err(invalid)?;
                 let group = report.broker_name.clone();
                 // The end of a follower's connection says nothing about the member.
-                local.has_heartbeats |= addressee.is_none();
+                local.has_received_heartbeats |= addressee.is_none();
                 // On the connection's task, so that it comes before `connection_closed`.
                 let (term, id) = self.record(connection.id(), report)?;
                 let work = async move { this.heartbeat(term, &group, id).await };
@@ -256,10 +256,10 @@ impl ControllerRequestProcessor {
             }
             (_, local) if is_admin_request(code) => {
                 let permit = if READS.contains(&code) {
-                    reserve(&self.waiting_reads, view)?
+                    reserve(&self.pending_read_permits, view)?
                 } else {
                     self.authorize(connection, view)?;
-                    reserve(&self.waiting_changes, view)?
+                    reserve(&self.pending_change_permits, view)?
                 };
                 let (command, may_forward) = (view.to_command(), local.is_none());
                 let work = async move {
@@ -279,7 +279,7 @@ impl ControllerRequestProcessor {
         if self.tls.checks_peers() && !connection.is_certified() {
             return Err(ControllerRequestError::Uncertified);
         }
-        let accounts = &self.settings.accounts;
+        let accounts = &self.settings.authorized_accounts;
         if accounts.is_empty() {
             return Ok(());
         }
@@ -328,7 +328,7 @@ impl ControllerRequestProcessor {
     fn followed(&self) -> Option<&ControllerPeer> {
         self.settings
             .peers
-            .get(&self.shared.state.lock().followed_leader?)
+            .get(&self.shared.state.lock().followed_leader_id?)
     }
 
     fn metadata(&self) -> GetMetaDataResponseHeader {
@@ -364,9 +364,9 @@ impl ControllerRequestProcessor {
                 "this name server has another controllerDLegerSelfId than the sender expects",
             ));
         }
-        let permit = reserve(&self.waiting_messages, view)?;
+        let permit = reserve(&self.pending_raft_message_permits, view)?;
         let event = ControllerRaftThreadEvent::Message(Box::new(message), frames, permit);
-        self.events.send(event).map_err(|_| NoLeader)?;
+        self.raft_thread_events.send(event).map_err(|_| NoLeader)?;
         Ok(from)
     }
 
@@ -389,7 +389,7 @@ impl ControllerRequestProcessor {
     ) -> Option<T> {
         let deadline = tokio::time::Instant::now() + limit;
         loop {
-            let round_ended = pin!(self.shared.round_ended.notified());
+            let round_ended = pin!(self.shared.raft_loop_iteration_ended.notified());
             {
                 let mut state = self.shared.state.lock();
                 let own = state.leadership.as_mut().filter(|own| own.term == term)?;
@@ -422,10 +422,12 @@ impl ControllerRequestProcessor {
     fn stage(
         &self,
         own: &mut ControllerLeaderState,
-        change: BrokerGroupCompareAndSet,
+        change: BrokerGroupStateCompareAndSet,
     ) -> Result<()> {
         own.stage(change)?;
-        let _ = self.events.send(ControllerRaftThreadEvent::Wake);
+        let _ = self
+            .raft_thread_events
+            .send(ControllerRaftThreadEvent::Wake);
         Ok(())
     }
 
@@ -434,7 +436,9 @@ impl ControllerRequestProcessor {
         let mut state = self.shared.state.lock();
         let own = state.leadership.as_mut().ok_or(NotLeader)?;
         let now = self.shared.now();
-        let id = own.controller.record(&own.table, connection, report, now)?;
+        let id = own
+            .master_elector
+            .record(&own.committed_table, connection, report, now)?;
         if own.is_cut_off(now) {
             return Err(NotLeader);
         }
@@ -444,20 +448,28 @@ impl ControllerRequestProcessor {
     async fn heartbeat(&self, term: u64, group: &str, id: ReplicaId) -> Result<RemotingCommand> {
         let scope = (term, Some(group));
         let decide = |own: &mut ControllerLeaderState, now| {
-            let change = (own.controller).decide(&own.table, group, now, runtime::time::unix_ms());
+            let change = (own.master_elector).decide(
+                &own.committed_table,
+                group,
+                now,
+                runtime::time::unix_ms(),
+            );
             change.map_or(Ok(()), |change| self.stage(own, change))
         };
         self.once_settled(scope, decide).await?;
         let respond = |own: &mut ControllerLeaderState, now| {
-            Ok(own.controller.response(&own.table, group, id, now))
+            Ok(own
+                .master_elector
+                .response(&own.committed_table, group, id, now))
         };
         Ok(success().json_body(&self.once_settled(scope, respond).await?))
     }
 
     async fn administer(&self, command: &RemotingCommand) -> Result<RemotingCommand> {
         let term = self.term()?;
-        let status =
-            |own: &mut ControllerLeaderState, now| Ok(own.controller.status(&own.table, now));
+        let status = |own: &mut ControllerLeaderState, now| {
+            Ok(own.master_elector.status(&own.committed_table, now))
+        };
         match command.code {
             request::CONTROLLER_ELECT_MASTER => {
                 let fields = command.header().map_err(invalid)?;
@@ -507,10 +519,10 @@ impl ControllerRequestProcessor {
             .map(i64::unsigned_abs);
         let request = |own: &mut ControllerLeaderState, now| {
             let epoch = row_of(own, &fields.cluster_name, group)?.map_or(0, |row| row.epoch);
-            let (table, times) = (&own.table, (now, runtime::time::unix_ms()));
-            match (own.controller).promote(table, group, target, fields.accept_loss, times)? {
-                PromotionOutcome::Awaited(id) => Ok((id, epoch, None)),
-                PromotionOutcome::Forced(change, loss) => {
+            let (table, times) = (&own.committed_table, (now, runtime::time::unix_ms()));
+            match (own.master_elector).promote(table, group, target, fields.accept_loss, times)? {
+                MasterPromotionOutcome::Awaited(id) => Ok((id, epoch, None)),
+                MasterPromotionOutcome::Forced(change, loss) => {
                     let id = change.state.as_ref().map_or(0, |row| row.master);
                     self.stage(own, *change)?;
                     Ok((id, epoch, Some(loss.to_string())))
@@ -519,12 +531,12 @@ impl ControllerRequestProcessor {
         };
         let (id, old_epoch, estimated_loss) = self.once_settled(scope, request).await?;
         let outcome = |own: &mut ControllerLeaderState, now| {
-            let row = own.table.get(group)?;
+            let row = own.committed_table.get(group)?;
             if row.master != id {
                 let other = ControllerRequestError::OtherElected(row.master);
                 return (row.epoch > old_epoch).then_some(Err(other));
             }
-            let groups = own.controller.status(&own.table, now);
+            let groups = own.master_elector.status(&own.committed_table, now);
             let status = groups.iter().find(|status| status.broker_name == group)?;
             let report = &status.members.get(&id)?.report;
             let leads = report.activity == ReportedReplicaRole::Leading
@@ -565,7 +577,9 @@ impl ControllerRequestProcessor {
             .ok_or_else(|| invalid("brokerControllerIdsToClean: expected ids such as `1;2`"))?;
         let forget = |own: &mut ControllerLeaderState, now| {
             row_of(own, &fields.cluster_name, group)?;
-            let change = own.controller.forget(&own.table, group, &ids, now)?;
+            let change = own
+                .master_elector
+                .forget(&own.committed_table, group, &ids, now)?;
             self.stage(own, change)
         };
         self.once_settled(scope, forget).await?;
@@ -584,12 +598,12 @@ impl ControllerRequestProcessor {
         };
         let mut request = RemotingCommand::request(command.code).with_body(command.body);
         request.ext_fields = command.ext_fields;
-        match self.client.invoke(leader, request, limit).await {
+        match self.forwarding_client.invoke(leader, request, limit).await {
             Ok(reply) if reply.code == response::CONTROLLER_NOT_LEADER => Err(NoLeader),
             Ok(reply) => Ok(reply),
             Err(InvokeError::Connect(..)) => Err(NoLeader),
             Err(_) => {
-                self.client.disconnect(leader);
+                self.forwarding_client.disconnect(leader);
                 let unknown = OutcomeUnknown("the controller's leader has not answered");
                 Err(if is_change { unknown } else { NoLeader })
             }
@@ -612,8 +626,8 @@ fn row_of<'a>(
     own: &'a ControllerLeaderState,
     cluster: &str,
     group: &str,
-) -> Result<Option<&'a BrokerGroupState>> {
-    match own.table.get(group) {
+) -> Result<Option<&'a ControllerBrokerGroupState>> {
+    match own.committed_table.get(group) {
         Some(row) if !cluster.is_empty() && row.cluster != cluster => Err(invalid(format!(
             "{group} belongs to the cluster {}",
             row.cluster
@@ -622,7 +636,7 @@ fn row_of<'a>(
     }
 }
 
-fn master_header(row: &BrokerGroupState) -> ElectMasterResponseHeader {
+fn master_header(row: &ControllerBrokerGroupState) -> ElectMasterResponseHeader {
     let master = row.members.get(&row.master);
     ElectMasterResponseHeader {
         master_broker_id: row.master,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use broker_raft::entry::{MAX_ADDRESS, MAX_MEMBERS};
-use config::key::{MAX_ELECTION_TIMEOUT_MS, MIN_ELECTION_TIMEOUT_MS, Redacted};
+use config::key::{MAX_ELECTION_TIMEOUT_MS, MIN_ELECTION_TIMEOUT_MS, RedactedString};
 use config::namesrv::NamesrvConfig;
 use protocol::controller::ElectionTimeout;
 use remoting::Credentials;
@@ -38,7 +38,7 @@ pub(crate) struct ControllerSettings {
     /// Each id has its own, because Apache's examples run three name servers with one path.
     pub(super) directory: PathBuf,
     /// Who may send heartbeats and changes; empty: everybody. The first one signs Raft messages.
-    pub(super) accounts: Vec<Credentials>,
+    pub(super) authorized_accounts: Vec<Credentials>,
 }
 
 impl ControllerSettings {
@@ -87,7 +87,7 @@ impl ControllerSettings {
             port,
             election_timeout: ElectionTimeout::from_millis(election_timeout),
             directory: store.join(own),
-            accounts: first.into_iter().chain(other).collect(),
+            authorized_accounts: first.into_iter().chain(other).collect(),
         }))
     }
 
@@ -139,7 +139,7 @@ fn parse_peers(list: &str) -> Result<BTreeMap<String, (String, u16)>, InvalidCon
 
 fn parse_account(
     key: &'static str,
-    text: &Redacted,
+    text: &RedactedString,
 ) -> Result<Option<Credentials>, InvalidControllerConfigKey> {
     if text.0.is_empty() {
         return Ok(None);
@@ -164,7 +164,7 @@ mod tests {
             controller_d_leger_group: "g".to_owned(),
             controller_d_leger_peers: peers.to_owned(),
             controller_d_leger_self_id: "n1".to_owned(),
-            inner_client_authentication_credentials: Redacted(account.to_owned()),
+            inner_client_authentication_credentials: RedactedString(account.to_owned()),
             ..NamesrvConfig::default()
         };
         let read = ControllerSettings::read(&config);

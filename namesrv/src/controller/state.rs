@@ -23,40 +23,40 @@ const ELECTION_REASONS: [ElectionReason; 7] = [
 ];
 
 #[derive(Default)]
-pub(super) struct ControllerState {
+pub(super) struct ControllerLeadershipState {
     pub(super) term: u64,
     /// The Raft id of the leader that this name server follows.
-    pub(super) followed_leader: Option<u64>,
+    pub(super) followed_leader_id: Option<u64>,
     /// Set while this name server leads and has applied all earlier terms.
     pub(super) leadership: Option<ControllerLeaderState>,
     /// The elections of masters that this process has committed, by reason.
-    pub(super) elections_by_reason: BTreeMap<String, u64>,
+    pub(super) master_elections_by_reason: BTreeMap<String, u64>,
 }
 
-impl ControllerState {
+impl ControllerLeadershipState {
     /// The leadership, while a majority confirms it.
     pub(super) fn confirmed(&self, now: Duration) -> Option<&ControllerLeaderState> {
         self.leadership.as_ref().filter(|own| own.has_lease(now))
     }
 }
 
-pub(super) struct SharedControllerState {
+pub(super) struct SharedControllerLeadershipState {
     /// Never held during I/O, so a slow disk delays only the groups that are changing.
-    pub(super) state: Mutex<ControllerState>,
+    pub(super) state: Mutex<ControllerLeadershipState>,
     /// Notified after each round of the Raft thread, so at least once in a tick.
-    pub(super) round_ended: Notify,
+    pub(super) raft_loop_iteration_ended: Notify,
     started: Instant,
 }
 
-impl SharedControllerState {
+impl SharedControllerLeadershipState {
     pub(super) fn new() -> Self {
-        let state = ControllerState {
-            elections_by_reason: ELECTION_REASONS.map(|r| (r.to_string(), 0)).into(),
-            ..ControllerState::default()
+        let state = ControllerLeadershipState {
+            master_elections_by_reason: ELECTION_REASONS.map(|r| (r.to_string(), 0)).into(),
+            ..ControllerLeadershipState::default()
         };
         Self {
             state: Mutex::new(state),
-            round_ended: Notify::new(),
+            raft_loop_iteration_ended: Notify::new(),
             started: Instant::now(),
         }
     }
@@ -78,14 +78,16 @@ impl SharedControllerState {
         page.flag(
             "rocketmq_controller_has_leader",
             "1 if this name server leads the controller or follows its leader",
-            own.is_some() || state.followed_leader.is_some(),
+            own.is_some() || state.followed_leader_id.is_some(),
         );
         page.gauge(
             "rocketmq_controller_term",
             "Raft term of the controller",
             state.term,
         );
-        let groups = own.map_or_else(Vec::new, |own| own.controller.status(&own.table, now));
+        let groups = own.map_or_else(Vec::new, |own| {
+            own.master_elector.status(&own.committed_table, now)
+        });
         // A group of which nothing runs may have been removed on purpose.
         let is_running =
             |group: &&BrokerGroupFailoverStatus| group.members.values().any(|m| m.is_alive);
@@ -98,7 +100,7 @@ impl SharedControllerState {
             "on the leader, for each group with a running member: 1 if it has no master",
             groups.iter().filter(is_running).map(row).collect(),
         );
-        let elections = state.elections_by_reason.iter();
+        let elections = state.master_elections_by_reason.iter();
         page.counters(
             "rocketmq_controller_elections",
             "masters that this name server has elected as leader, by reason",

@@ -56,11 +56,11 @@ pub(super) fn decode(body: &Bytes) -> Option<(RaftPeerMessage, Bytes)> {
 
 /// Sends the messages for one peer, in order.
 pub(super) struct RaftPeerSender {
-    pub(super) id: u64,
+    pub(super) peer_raft_id: u64,
     pub(super) peer: ControllerPeer,
     pub(super) controller_identity: String,
     pub(super) client: RemotingClient,
-    pub(super) events: Sender<ControllerRaftThreadEvent>,
+    pub(super) raft_thread_events: Sender<ControllerRaftThreadEvent>,
 }
 
 impl RaftPeerSender {
@@ -88,8 +88,8 @@ impl RaftPeerSender {
                 tracing::warn!("controller: cannot send to {name}: {reason}");
             }
             let _ = self
-                .events
-                .send(ControllerRaftThreadEvent::PeerLost(self.id));
+                .raft_thread_events
+                .send(ControllerRaftThreadEvent::PeerLost(self.peer_raft_id));
             // What has waited during the failure is outdated.
             while bodies.try_recv().is_ok() {}
             tokio::time::sleep(RETRY_PAUSE).await;

@@ -30,9 +30,9 @@ impl From<&BrokerQueueData> for QueueData {
 
 /// Sorted by broker name, without duplicates.
 #[derive(Debug, Default)]
-pub(super) struct TopicQueueList(Vec<BrokerQueueData>);
+pub(super) struct TopicQueueDataByBroker(Vec<BrokerQueueData>);
 
-impl TopicQueueList {
+impl TopicQueueDataByBroker {
     fn position(&self, broker_name: &str) -> Result<usize, usize> {
         self.0
             .binary_search_by(|queue| (*queue.broker_name).cmp(broker_name))

@@ -68,14 +68,14 @@ impl TestBroker {
     fn into(
         self,
         routes: &mut RouteInfoManager,
-    ) -> Result<RegisterBrokerResult, FullRegistrationRequired> {
+    ) -> Result<RegisterBrokerResult, FullRegistrationRequiredError> {
         self.into_with(routes, RouteInfoManagerOptions::default())
     }
     fn into_with(
         self,
         routes: &mut RouteInfoManager,
         options: RouteInfoManagerOptions,
-    ) -> Result<RegisterBrokerResult, FullRegistrationRequired> {
+    ) -> Result<RegisterBrokerResult, FullRegistrationRequiredError> {
         let result = routes.register(self.0, options, NOW);
         routes.check_invariants();
         result
@@ -87,13 +87,13 @@ fn leave(
     name: &str,
     id: i64,
     addr: &str,
-) -> Vec<MinBrokerIdChanged> {
+) -> Vec<MinBrokerIdChangeNotification> {
     let u = BrokerUnregistration {
         cluster: "c".to_owned(),
         broker_name: name.to_owned(),
         broker_addr: addr.to_owned(),
         broker_id: id,
-        owner: None,
+        closed_connection: None,
     };
     let notices = routes.unregister(&[u]);
     routes.check_invariants();
@@ -144,7 +144,7 @@ fn a_master_brings_its_topics_and_a_slave_learns_its_master() {
         RouteTableSizes {
             brokers: 2,
             broker_names: 1,
-            without_master: 0,
+            broker_groups_without_master: 0,
             topics: 2
         }
     );
@@ -190,14 +190,14 @@ fn a_lone_topic_of_an_unknown_broker_is_refused_and_of_a_known_one_taken() {
     let mut routes = RouteInfoManager::default();
     assert_eq!(
         broker("b", 0, "1:1", &["T"]).only("T").into(&mut routes),
-        Err(FullRegistrationRequired)
+        Err(FullRegistrationRequiredError)
     );
     assert_eq!(
         routes.sizes(),
         RouteTableSizes {
             brokers: 0,
             broker_names: 0,
-            without_master: 0,
+            broker_groups_without_master: 0,
             topics: 0
         }
     );
@@ -313,7 +313,7 @@ fn a_whole_table_in_parts_deletes_what_lies_between_their_names() {
     let part = |after: Option<&str>, up_to: Option<&str>, topics: &[&str], version: i64| {
         let mut part = broker("a", 0, "1:1", topics).version(version);
         part.0.topics.retain(|t, _| topics.contains(&t.as_str()));
-        part.0.topic_range = Some(TopicNameRange {
+        part.0.covered_topic_name_range = Some(TopicNameRange {
             after: after.map(str::to_owned),
             up_to: up_to.map(str::to_owned),
         });
@@ -376,7 +376,7 @@ fn a_batch_that_empties_a_group_leaves_nothing_behind() {
             broker_name: "b".into(),
             broker_addr: addr.into(),
             broker_id: id,
-            owner: None,
+            closed_connection: None,
         })
         .to_vec();
     assert_eq!(routes.unregister(&all), vec![]);
@@ -386,7 +386,7 @@ fn a_batch_that_empties_a_group_leaves_nothing_behind() {
         RouteTableSizes {
             brokers: 0,
             broker_names: 0,
-            without_master: 0,
+            broker_groups_without_master: 0,
             topics: 0
         }
     );
@@ -465,7 +465,7 @@ fn entries_expire_by_their_own_timeout_and_with_their_connection() {
         .unwrap();
     let names = |list: Vec<BrokerUnregistration>| {
         list.into_iter()
-            .map(|u| (u.owner.unwrap(), u.broker_name))
+            .map(|u| (u.closed_connection.unwrap(), u.broker_name))
             .collect::<Vec<_>>()
     };
     assert_eq!(names(routes.expired(NOW + 10_000)), vec![]);
@@ -528,7 +528,7 @@ fn a_changed_smallest_id_is_told_to_the_others() {
         .connection(1)
         .into(&mut routes)
         .unwrap()
-        .notice
+        .min_broker_id_change
         .unwrap();
     assert_eq!(
         (
@@ -613,7 +613,7 @@ fn filter_servers_and_static_mappings_are_kept() {
     let mut routes = RouteInfoManager::default();
     let mut b = broker("b", 0, "1:1", &["T"]);
     b.0.filter_servers = vec!["f:1".to_owned()];
-    b.0.mappings.insert(
+    b.0.static_topic_mappings.insert(
         "T".to_owned(),
         TopicQueueMappingInfo {
             bname: "b".to_owned(),

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin::AdminClient;
-use config::key::Redacted;
+use config::key::RedactedString;
 use harness::{TIMEOUT, admin_client_on, apply, eventually, free_port, simulated_test};
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::controller::admin::{CleanControllerBrokerDataRequestHeader, SyncStateSet};
 use protocol::controller::{
-    BrokerGroupState, ElectionReason, ElectionTimeout, ReplicaAddresses, ReplicaHeartbeat,
-    ReplicaHeartbeatResponse, ReportedReplicaRole,
+    ControllerBrokerGroupState, ElectionReason, ElectionTimeout, ReplicaAddresses,
+    ReplicaHeartbeat, ReplicaHeartbeatResponse, ReportedReplicaRole,
 };
 use protocol::{RemotingCommand, request_code as request, response_code as response};
 use remoting::{Credentials, RemotingClient};
@@ -121,7 +121,7 @@ impl TestController {
     }
 
     /// The row of the group, from the leader.
-    async fn row(&self) -> Option<BrokerGroupState> {
+    async fn row(&self) -> Option<ControllerBrokerGroupState> {
         let groups = async || {
             self.admin(self.leader().await)
                 .controller_groups()
@@ -132,19 +132,19 @@ impl TestController {
     }
 
     /// Waits until this peer has the row on disk and the leader counts on it.
-    async fn await_copy(&self, peer: usize, row: &BrokerGroupState) {
+    async fn await_copy(&self, peer: usize, row: &ControllerBrokerGroupState) {
         let row = serde_json::to_string(row).unwrap().replace('"', "\\\"");
         let state = self.peers[peer].log_file().with_file_name("state");
         eventually("a copy of the row", async || {
             let state = broker_raft::entry::HardState::decode(&std::fs::read(&state).unwrap())?;
             let has_vote =
-                state.recovery_state == broker_raft::entry::RaftMemberRecoveryState::Recovered;
+                state.data_loss_state == broker_raft::entry::RaftMemberDataLossState::Recovered;
             (has_vote && self.peers[peer].log().contains(&row)).then_some(())
         })
         .await;
     }
 
-    async fn await_copies(&self, row: &BrokerGroupState) {
+    async fn await_copies(&self, row: &ControllerBrokerGroupState) {
         for peer in 0..self.peers.len() {
             self.await_copy(peer, row).await;
         }
@@ -187,7 +187,7 @@ impl TestMember {
     }
 
     /// Sends a heartbeat to the leader, and does what the response says.
-    async fn beat(&mut self, controller: &TestController) -> Option<BrokerGroupState> {
+    async fn beat(&mut self, controller: &TestController) -> Option<ControllerBrokerGroupState> {
         let answered = eventually("a response to a heartbeat", async || {
             let leader = &controller.peers[controller.leader().await];
             Some(self.send(&leader.address).await).filter(RemotingCommand::is_success)
@@ -211,10 +211,14 @@ impl TestMember {
     }
 
     /// As master: replaces the in-sync set.
-    async fn propose(&mut self, controller: &TestController, set: &[u64]) -> BrokerGroupState {
+    async fn propose(
+        &mut self,
+        controller: &TestController,
+        set: &[u64],
+    ) -> ControllerBrokerGroupState {
         let set = BTreeSet::from_iter(set.iter().copied());
         self.report.proposed_in_sync = Some(set.clone());
-        let is_done = |row: &BrokerGroupState| row.in_sync == set;
+        let is_done = |row: &ControllerBrokerGroupState| row.in_sync == set;
         eventually("a new set", async || {
             self.beat(controller).await.filter(is_done)
         })
@@ -236,7 +240,7 @@ async fn keep_beating<const N: usize>(controller: &TestController, mut all: [&mu
 }
 
 /// Member 1 as master, and member 2 in sync.
-async fn pair(controller: &TestController) -> (TestMember, TestMember, BrokerGroupState) {
+async fn pair(controller: &TestController) -> (TestMember, TestMember, ControllerBrokerGroupState) {
     let (mut master, mut slave) = (
         TestMember::new(controller, 1, 2),
         TestMember::new(controller, 2, 2),
@@ -288,7 +292,7 @@ async fn a_frozen_leader_is_replaced_and_confirms_nothing_when_it_wakes() {
     .await;
     assert!(frozen.elapsed() < Duration::from_secs(5));
     slave.report.activity = ReportedReplicaRole::MasterSilent;
-    let is_new = |row: &BrokerGroupState| row.master == 2;
+    let is_new = |row: &ControllerBrokerGroupState| row.master == 2;
     eventually("a new master", async || {
         slave.beat(&controller).await.filter(is_new)
     })
@@ -538,7 +542,7 @@ async fn a_member_that_is_behind_is_promoted_only_with_a_loss_and_stopped_ones_a
 #[apply(simulated_test!)]
 async fn with_an_account_only_its_owner_changes_anything() {
     let account = |user: &str| {
-        Redacted(format!(
+        RedactedString(format!(
             r#"{{"accessKey":"{user}","secretKey":"hidden-{user}"}}"#
         ))
     };

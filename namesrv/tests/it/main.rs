@@ -694,7 +694,7 @@ async fn with_auth_peers_only_clients_with_a_certificate_change_anything() {
         let refused = fixture.ask(RemotingCommand::request(code)).await;
         assert_eq!(refused.code, response::NO_PERMISSION, "{code}");
     }
-    let pem = remoting::tls::PemBundle {
+    let pem = remoting::tls::ClientTlsPemBundle {
         certificate: identity.cert.pem(),
         key: identity.signing_key.serialize_pem(),
         ca_certificate: None,

@@ -1,10 +1,10 @@
 //! What the operator needs to know about the keys in `spec.broker.config`.
 
 use config::broker::{BrokerConfig, CLAMPED_KEYS, KEYS};
-use config::key::{ConfigKey, ConfigKeyMutability};
+use config::key::{ConfigKeyDefinition, ConfigKeyMutability};
 
 /// The broker's key with this name. Former names do not count: a broker does not report them.
-pub fn broker_key(name: &str) -> Option<&'static ConfigKey<BrokerConfig>> {
+pub fn broker_key(name: &str) -> Option<&'static ConfigKeyDefinition<BrokerConfig>> {
     KEYS.iter().find(|key| key.name == name)
 }
 

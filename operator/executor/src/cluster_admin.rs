@@ -156,7 +156,7 @@ pub fn client_config() -> ClientConfig {
         connect_timeout: TIMEOUT,
         ..ClientConfig::default()
     };
-    config.limits.idle_timeout = IDLE_TIMEOUT;
+    config.connection_limits.idle_timeout = IDLE_TIMEOUT;
     config
 }
 

@@ -22,7 +22,7 @@ use operator_core::security::{self, SecretData};
 use operator_core::validate::{PasswordRotation, ValidatedClusterSpec};
 use operator_executor::ClusterAdmin;
 use remoting::signature::{self, Credentials};
-use remoting::tls::{self, PemBundle};
+use remoting::tls::{self, ClientTlsPemBundle};
 use remoting::{ClientConfig, RemotingClient, TlsContext};
 use serde_json::json;
 
@@ -36,7 +36,7 @@ use crate::error::{Error, KubeResultExt, is_conflict};
 struct OperatorClientCredentials {
     /// Name and password of a user.
     user: Option<(String, String)>,
-    tls: Option<PemBundle>,
+    tls: Option<ClientTlsPemBundle>,
 }
 
 /// Limit of remembered clients. When it is reached, all are forgotten and made once more.
@@ -153,8 +153,8 @@ fn connect(identity: &OperatorClientCredentials) -> Result<RemotingClient, tls::
     }))
 }
 
-fn pem_bundle(mut data: SecretData) -> PemBundle {
-    PemBundle {
+fn pem_bundle(mut data: SecretData) -> ClientTlsPemBundle {
+    ClientTlsPemBundle {
         certificate: data.remove(security::CERTIFICATE).unwrap_or_default(),
         key: data.remove(security::PRIVATE_KEY).unwrap_or_default(),
         ca_certificate: data.remove(security::CA_CERTIFICATE),
@@ -205,7 +205,7 @@ impl SecretReconciler<'_> {
                         .zip(extra.ca_certificate)
                         .map(|(a, b)| format!("{a}\n{b}"));
                 }
-                Some(PemBundle {
+                Some(ClientTlsPemBundle {
                     ca_certificate: pem.ca_certificate.filter(|_| tls.checks),
                     ..pem
                 })
@@ -220,7 +220,7 @@ impl SecretReconciler<'_> {
         &self,
         secret: &str,
         observed: &ObservedCluster,
-    ) -> Result<Option<PemBundle>, Error> {
+    ) -> Result<Option<ClientTlsPemBundle>, Error> {
         let Some(pem) = self.certificate(secret).await?.map(pem_bundle) else {
             return Ok(None);
         };

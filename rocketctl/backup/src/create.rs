@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use store::{CopyableCommitLogRange, ReadOnlyCommitLog};
+use store::{DurableCommitLogRange, ReadOnlyCommitLog};
 
 use crate::manifest::{
     BackupCommitLogPart, BackupManifest, BackupObjectDescriptor, NamedBackup, STATE_DIRS,
@@ -15,7 +15,7 @@ use crate::plan::{
     MAX_PART, RECORD_HEADER_BYTES, new_parts, normalized, tail, without_logged_passwords,
 };
 use crate::prune::prune_from;
-use crate::{BackupError, BackupPruneSummary, BackupRepository, ObjectDamage};
+use crate::{BackupError, BackupObjectDamage, BackupPruneSummary, BackupRepository};
 
 /// Number of parts of the log that are read and uploaded at once.
 pub(crate) const CONCURRENT_TRANSFERS: usize = 2;
@@ -33,13 +33,13 @@ const POSITION_IS_NEW: Duration = Duration::from_millis(1_500);
 #[derive(Debug)]
 pub struct BackupSourceStore {
     root: PathBuf,
-    commit_log: Option<PathBuf>,
+    commit_log_dir: Option<PathBuf>,
     /// The newest backup, with its name.
     last_backup: Option<(String, BackupManifest)>,
     /// The last backup that contains what this process saved.
-    last_own_backup: Option<String>,
+    last_backup_by_this_process: Option<String>,
     /// When missing objects were last uploaded again.
-    last_repair_ms: i64,
+    last_object_reupload_ms: i64,
 }
 
 /// Result of a backup.
@@ -51,12 +51,12 @@ pub struct BackupCreateOutcome {
     /// and these are only objects of it that were missing.
     pub uploaded_bytes: u64,
     /// The saved part of the log.
-    pub saved_range: Range<u64>,
+    pub saved_phy_offsets: Range<u64>,
     /// This part of the log was deleted by retention before it could be saved.
-    pub missed_range: Option<Range<u64>>,
+    pub expired_unsaved_phy_offsets: Option<Range<u64>>,
     /// The end of the store's log, if it is only a prefix of the saved one, as while the broker
     /// copies it from another. Until it has more, nothing is saved.
-    pub partial_log_end: Option<u64>,
+    pub lagging_store_end_phy_offset: Option<u64>,
 }
 
 /// What the store says about the log of the last backup.
@@ -78,10 +78,10 @@ impl BackupSourceStore {
     pub fn new(root: PathBuf, commit_log: Option<PathBuf>) -> Self {
         Self {
             root,
-            commit_log,
+            commit_log_dir: commit_log,
             last_backup: None,
-            last_own_backup: None,
-            last_repair_ms: 0,
+            last_backup_by_this_process: None,
+            last_object_reupload_ms: 0,
         }
     }
 
@@ -91,7 +91,7 @@ impl BackupSourceStore {
         to: &BackupRepository,
         now_ms: i64,
     ) -> Result<BackupCreateOutcome, BackupError> {
-        if self.last_own_backup.is_none() {
+        if self.last_backup_by_this_process.is_none() {
             // The user may have moved the backups of another log away.
             self.last_backup = None;
         }
@@ -112,7 +112,7 @@ impl BackupSourceStore {
     fn wrote_newest(&self) -> bool {
         self.last_backup
             .as_ref()
-            .is_some_and(|(name, _)| self.last_own_backup.as_ref() == Some(name))
+            .is_some_and(|(name, _)| self.last_backup_by_this_process.as_ref() == Some(name))
     }
 
     /// Like [`crate::prune`], but only for backups that this store's log is known to continue.
@@ -157,7 +157,7 @@ impl BackupSourceStore {
         to: &BackupRepository,
         now_ms: i64,
     ) -> Result<Option<BackupCreateOutcome>, BackupError> {
-        let (root, commit_log) = (self.root.clone(), self.commit_log.clone());
+        let (root, commit_log) = (self.root.clone(), self.commit_log_dir.clone());
         // The log is read after the offsets, so that it contains what they point to.
         let (log, files, extent) = blocking(move || {
             let log = ReadOnlyCommitLog::open(&root, commit_log.as_deref())?;
@@ -186,13 +186,13 @@ impl BackupSourceStore {
         let (keep, missed_range) = match compared {
             BackupLogContinuity::With(keep) => (keep, None),
             BackupLogContinuity::Before => {
-                self.last_own_backup = None;
+                self.last_backup_by_this_process = None;
                 return Ok(Some(BackupCreateOutcome {
                     time_ms: last.time,
                     uploaded_bytes: 0,
-                    saved_range: last.start()..last.end_phy_offset,
-                    missed_range: None,
-                    partial_log_end: Some(extent.range.end),
+                    saved_phy_offsets: last.start()..last.end_phy_offset,
+                    expired_unsaved_phy_offsets: None,
+                    lagging_store_end_phy_offset: Some(extent.range.end),
                 }));
             }
             BackupLogContinuity::Behind
@@ -205,7 +205,7 @@ impl BackupSourceStore {
             }
             BackupLogContinuity::Not if has_same_start(to, &log, &extent, last).await? => (0, None),
             BackupLogContinuity::Behind | BackupLogContinuity::Not => {
-                self.last_own_backup = None;
+                self.last_backup_by_this_process = None;
                 to.mark_conflict(last).await?;
                 return Err(BackupError::OtherLog {
                     url: to.url(),
@@ -218,8 +218,8 @@ impl BackupSourceStore {
         } else {
             last.continuous_since
         };
-        let checks_objects = self.last_own_backup.is_none()
-            || now_ms.abs_diff(self.last_repair_ms) >= CHECK_INTERVAL_MS;
+        let checks_objects = self.last_backup_by_this_process.is_none()
+            || now_ms.abs_diff(self.last_object_reupload_ms) >= CHECK_INTERVAL_MS;
         let missing = if checks_objects {
             missing(to, last).await?
         } else {
@@ -255,7 +255,7 @@ impl BackupSourceStore {
             };
             if !part.object.matches_content(&bytes) {
                 if !next.dledger {
-                    return Err(to.damaged(&name, ObjectDamage::Irreplaceable));
+                    return Err(to.damaged(&name, BackupObjectDamage::Irreplaceable));
                 }
                 // It was saved before a restore, which has changed its headers.
                 part.object = BackupObjectDescriptor::of(next.time, &bytes);
@@ -264,7 +264,7 @@ impl BackupSourceStore {
             to.put(&part.name(), bytes).await?;
         }
         if checks_objects {
-            self.last_repair_ms = now_ms;
+            self.last_object_reupload_ms = now_ms;
         }
         let mut advance = to.track(new.iter().map(|range| range.end - range.start).sum());
         let parts = futures::stream::iter(new)
@@ -296,20 +296,21 @@ impl BackupSourceStore {
         let created = |manifest: &BackupManifest, uploaded_bytes| BackupCreateOutcome {
             time_ms: manifest.time,
             uploaded_bytes,
-            saved_range: manifest.start()..manifest.end_phy_offset,
-            missed_range,
-            partial_log_end: None,
+            saved_phy_offsets: manifest.start()..manifest.end_phy_offset,
+            expired_unsaved_phy_offsets: missed_range,
+            lagging_store_end_phy_offset: None,
         };
         if same == *last {
             let created = created(last, uploaded);
-            self.last_own_backup = self.last_backup.as_ref().map(|(name, _)| name.clone());
+            self.last_backup_by_this_process =
+                self.last_backup.as_ref().map(|(name, _)| name.clone());
             return Ok(Some(created));
         }
         let (name, bytes) = next.encode().map_err(BackupError::Encode)?;
         uploaded += bytes.len() as u64;
         to.put(&name, bytes).await?;
         let created = created(&next, uploaded);
-        self.last_own_backup = Some(name.clone());
+        self.last_backup_by_this_process = Some(name.clone());
         self.last_backup = Some((name, next));
         Ok(Some(created))
     }
@@ -333,7 +334,7 @@ async fn missing(
 async fn is_before(
     to: &BackupRepository,
     log: &ReadOnlyCommitLog,
-    extent: &CopyableCommitLogRange,
+    extent: &DurableCommitLogRange,
     last: &BackupManifest,
 ) -> Result<bool, BackupError> {
     let (size, end) = (last.segment_size, extent.range.end);
@@ -364,7 +365,7 @@ async fn is_before(
 async fn has_same_start(
     to: &BackupRepository,
     log: &ReadOnlyCommitLog,
-    extent: &CopyableCommitLogRange,
+    extent: &DurableCommitLogRange,
     last: &BackupManifest,
 ) -> Result<bool, BackupError> {
     let size = last.segment_size;
@@ -388,7 +389,7 @@ async fn has_same_start(
 /// Compares the log of the last backup with the store.
 fn check_continuity(
     log: &ReadOnlyCommitLog,
-    extent: &CopyableCommitLogRange,
+    extent: &DurableCommitLogRange,
     last: &BackupManifest,
 ) -> Result<BackupLogContinuity, BackupError> {
     if last.log.is_empty() {
@@ -424,7 +425,7 @@ fn check_continuity(
 fn state(
     root: &Path,
     log: &ReadOnlyCommitLog,
-) -> Result<(BTreeMap<String, Vec<u8>>, CopyableCommitLogRange), BackupError> {
+) -> Result<(BTreeMap<String, Vec<u8>>, DurableCommitLogRange), BackupError> {
     let mut files = BTreeMap::new();
     add_files(root, &mut files)?;
     if let Some(users) = files.remove(USERS_FILE).and_then(without_logged_passwords) {

@@ -14,7 +14,7 @@ pub enum BackupError {
     Damaged {
         url: String,
         name: String,
-        damage: ObjectDamage,
+        damage: BackupObjectDamage,
     },
     #[error("a newer version has written the backups in {url}: use that version")]
     NewerVersion { url: String },
@@ -63,7 +63,7 @@ pub enum BackupError {
 
 /// What is wrong with an object of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ObjectDamage {
+pub enum BackupObjectDamage {
     #[error("missing")]
     Missing,
     #[error("missing, and the log has other data now")]

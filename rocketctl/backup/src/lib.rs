@@ -29,7 +29,7 @@ mod restore;
 mod s3;
 
 pub use create::{BackupCreateOutcome, BackupSourceStore};
-pub use error::{BackupError, ObjectDamage};
+pub use error::{BackupError, BackupObjectDamage};
 pub use manifest::{BackupManifest, BackupObjectDescriptor, NamedBackup};
 pub use objects::{BackupRepository, ReloadingBackupRepository};
 pub use prune::{BackupPruneSummary, prune};

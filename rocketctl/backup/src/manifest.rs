@@ -163,7 +163,7 @@ impl BackupManifest {
     /// backup has.
     pub(crate) fn decode(name: &str, bytes: &[u8]) -> Result<Self, InvalidManifest> {
         #[derive(Deserialize)]
-        struct ManifestHeader {
+        struct BackupManifestVersionHeader {
             version: u32,
         }
         if name
@@ -173,11 +173,11 @@ impl BackupManifest {
             return Err(InvalidManifest::Damaged);
         }
         match serde_json::from_slice(bytes).map_err(|_| InvalidManifest::Damaged)? {
-            ManifestHeader { version: VERSION } => {}
-            ManifestHeader { version: ..VERSION } => {
+            BackupManifestVersionHeader { version: VERSION } => {}
+            BackupManifestVersionHeader { version: ..VERSION } => {
                 return Err(InvalidManifest::UnreleasedVersion);
             }
-            ManifestHeader { .. } => return Err(InvalidManifest::NewerVersion),
+            BackupManifestVersionHeader { .. } => return Err(InvalidManifest::NewerVersion),
         }
         serde_json::from_slice(bytes)
             .ok()

@@ -12,8 +12,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::manifest::{BackupManifest, BackupObjectDescriptor, InvalidManifest, NamedBackup};
-use crate::s3::{MissingCredentials, S3Settings};
-use crate::{BackupError, ObjectDamage};
+use crate::s3::{MissingS3Credentials, S3Settings};
+use crate::{BackupError, BackupObjectDamage};
 
 /// Directory of the objects that give backups a name.
 const NAMED: &str = "named";
@@ -141,7 +141,7 @@ impl BackupRepository {
         }
     }
 
-    pub(crate) fn damaged(&self, name: &str, damage: ObjectDamage) -> BackupError {
+    pub(crate) fn damaged(&self, name: &str, damage: BackupObjectDamage) -> BackupError {
         BackupError::Damaged {
             url: self.url(),
             name: name.to_owned(),
@@ -166,7 +166,7 @@ impl BackupRepository {
         match self.get(name).await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(BackupError::Damaged {
-                damage: ObjectDamage::Missing,
+                damage: BackupObjectDamage::Missing,
                 ..
             }) => Ok(None),
             Err(error) => Err(error),
@@ -196,7 +196,7 @@ impl BackupRepository {
         let parsed = bytes.map(|bytes| serde_json::from_slice(&bytes));
         parsed
             .transpose()
-            .map_err(|_| self.damaged(object, ObjectDamage::Corrupt))
+            .map_err(|_| self.damaged(object, BackupObjectDamage::Corrupt))
     }
 
     /// What [`Self::put_note`] has stored under this name.
@@ -245,7 +245,7 @@ impl BackupRepository {
     async fn get(&self, name: &str) -> Result<Bytes, BackupError> {
         let got = async { self.store.get(&self.path(name)).await?.bytes().await };
         got.await.map_err(|error| match error {
-            object_store::Error::NotFound { .. } => self.damaged(name, ObjectDamage::Missing),
+            object_store::Error::NotFound { .. } => self.damaged(name, BackupObjectDamage::Missing),
             error => self.failed(&error),
         })
     }
@@ -260,7 +260,7 @@ impl BackupRepository {
         if object.matches_content(&bytes) {
             Ok(bytes)
         } else {
-            Err(self.damaged(name, ObjectDamage::Corrupt))
+            Err(self.damaged(name, BackupObjectDamage::Corrupt))
         }
     }
 
@@ -277,7 +277,7 @@ impl BackupRepository {
     pub(crate) async fn manifest(&self, name: &str) -> Result<BackupManifest, BackupError> {
         let bytes = self.get(name).await?;
         BackupManifest::decode(name, &bytes).map_err(|error| match error {
-            InvalidManifest::Damaged => self.damaged(name, ObjectDamage::Corrupt),
+            InvalidManifest::Damaged => self.damaged(name, BackupObjectDamage::Corrupt),
             InvalidManifest::NewerVersion => BackupError::NewerVersion { url: self.url() },
             InvalidManifest::UnreleasedVersion => {
                 BackupError::UnreleasedVersion { url: self.url() }
@@ -340,7 +340,7 @@ fn conflict_marker(newest: &BackupManifest) -> String {
 fn reason(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
-        if let Some(missing) = source.downcast_ref::<MissingCredentials>() {
+        if let Some(missing) = source.downcast_ref::<MissingS3Credentials>() {
             return format!("{missing} (asking for a role: {})", reason(&missing.0));
         }
         cause = source;
@@ -369,7 +369,7 @@ fn local(url: &str) -> Option<PathBuf> {
 pub struct ReloadingBackupRepository {
     url: String,
     /// With the checksum of the settings with which it was opened.
-    opened: Option<(String, BackupRepository)>,
+    settings_checksum_and_repo: Option<(String, BackupRepository)>,
 }
 
 impl ReloadingBackupRepository {
@@ -377,18 +377,18 @@ impl ReloadingBackupRepository {
     pub fn new(url: &str) -> Self {
         Self {
             url: url.to_owned(),
-            opened: None,
+            settings_checksum_and_repo: None,
         }
     }
 
     /// The repository with the current credentials and authorities.
     pub fn current(&mut self) -> Result<BackupRepository, BackupError> {
         let settings = S3Settings::read()?.checksum();
-        match &self.opened {
+        match &self.settings_checksum_and_repo {
             Some((known, repository)) if *known == settings => Ok(repository.clone()),
             _ => {
                 let repository = BackupRepository::create(&self.url)?;
-                self.opened = Some((settings, repository.clone()));
+                self.settings_checksum_and_repo = Some((settings, repository.clone()));
                 Ok(repository)
             }
         }

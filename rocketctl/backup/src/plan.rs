@@ -96,23 +96,29 @@ pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
 
 /// What is known about the backup of one broker of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RestoreCandidate {
+pub struct ReplicaBackupCandidate {
     /// The end of its log.
     pub end_phy_offset: u64,
     /// The version of its file of users. A slave copies this file some seconds after the log, and a
     /// cluster with new Secrets has only the permissions in this file.
-    pub users_version: i64,
+    pub users_file_version: i64,
     /// The time of its offsets.
-    pub time_ms: i64,
+    pub consumer_offsets_time_ms: i64,
 }
 
 /// Chooses between the backups of all brokers of a group: the one with most of the log, and then
 /// with the newest users and offsets. Positions in the log mean the same in all of them.
-pub fn most_complete(candidates: &[RestoreCandidate]) -> Option<usize> {
+pub fn most_complete(candidates: &[ReplicaBackupCandidate]) -> Option<usize> {
     candidates
         .iter()
         .enumerate()
-        .max_by_key(|(_, one)| (one.end_phy_offset, one.users_version, one.time_ms))
+        .max_by_key(|(_, one)| {
+            (
+                one.end_phy_offset,
+                one.users_file_version,
+                one.consumer_offsets_time_ms,
+            )
+        })
         .map(|(at, _)| at)
 }
 
@@ -252,13 +258,13 @@ mod tests {
 
     #[test]
     fn the_longest_log_of_a_group_wins() {
-        let of = |end_phy_offset, time_ms| RestoreCandidate {
+        let of = |end_phy_offset, time_ms| ReplicaBackupCandidate {
             end_phy_offset,
-            time_ms,
-            users_version: 0,
+            consumer_offsets_time_ms: time_ms,
+            users_file_version: 0,
         };
-        let master = RestoreCandidate {
-            users_version: 1,
+        let master = ReplicaBackupCandidate {
+            users_file_version: 1,
             ..of(7, 3)
         };
         assert_eq!(most_complete(&[master, of(7, 4)]), Some(0));

@@ -6,8 +6,8 @@ use crate::{BackupError, BackupRepository, plan};
 /// Result of [`prune`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackupPruneSummary {
-    pub backups: usize,
-    pub objects: usize,
+    pub deleted_backup_count: usize,
+    pub deleted_object_count: usize,
 }
 
 /// Deletes backups that no restore to `since_ms` or later needs, and the objects that only they
@@ -64,7 +64,7 @@ pub(crate) async fn prune_from(
         from.delete(name).await?;
     }
     Ok(BackupPruneSummary {
-        backups: old.len(),
-        objects: unused.len(),
+        deleted_backup_count: old.len(),
+        deleted_object_count: unused.len(),
     })
 }

@@ -50,14 +50,14 @@ pub struct RestoreSummary {
     pub metadata_time_ms: i64,
     /// Position in the log behind the last message.
     pub end_phy_offset: u64,
-    pub bytes: u64,
+    pub restored_bytes: u64,
 }
 
 /// Result of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupVerifySummary {
-    pub objects: usize,
-    pub bytes: u64,
+    pub checked_object_count: usize,
+    pub checked_bytes: u64,
     /// One sentence for each missing or damaged object.
     pub faults: Vec<String>,
 }
@@ -190,10 +190,10 @@ pub async fn most_complete(
     for member in members {
         match find(&member, point).await {
             Ok((state, log)) => {
-                candidates.push(plan::RestoreCandidate {
+                candidates.push(plan::ReplicaBackupCandidate {
                     end_phy_offset: log.end_phy_offset,
-                    users_version: users_version(&member, &state).await?,
-                    time_ms: state.time,
+                    users_file_version: users_version(&member, &state).await?,
+                    consumer_offsets_time_ms: state.time,
                 });
                 found.push((member, log));
             }
@@ -244,8 +244,8 @@ pub async fn verify(
     );
     let checked: Vec<_> = checks.buffered(CONCURRENT_TRANSFERS).try_collect().await?;
     Ok(BackupVerifySummary {
-        objects: checked.len(),
-        bytes: checked.iter().map(|(bytes, _)| bytes).sum(),
+        checked_object_count: checked.len(),
+        checked_bytes: checked.iter().map(|(bytes, _)| bytes).sum(),
         faults: checked.into_iter().filter_map(|(_, fault)| fault).collect(),
     })
 }
@@ -330,7 +330,7 @@ pub async fn restore(
     Ok(RestoreSummary {
         metadata_time_ms: state.time,
         end_phy_offset,
-        bytes,
+        restored_bytes: bytes,
     })
 }
 

@@ -82,7 +82,7 @@ impl S3Settings {
         if self.0.contains_key("AWS_ACCESS_KEY_ID") {
             return Ok(client);
         }
-        let provider = RoleCredentials(Arc::clone(client.credentials()));
+        let provider = IamRoleCredentialProvider(Arc::clone(client.credentials()));
         builder.with_credentials(Arc::new(provider)).build()
     }
 }
@@ -90,21 +90,21 @@ impl S3Settings {
 /// No key is set, and the machine or pod has not got one for its role.
 #[derive(Debug, thiserror::Error)]
 #[error("there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")]
-pub(crate) struct MissingCredentials(#[source] pub(crate) object_store::Error);
+pub(crate) struct MissingS3Credentials(#[source] pub(crate) object_store::Error);
 
 /// Marks the errors of the library's provider, which have the same type as those of S3.
 #[derive(Debug)]
-struct RoleCredentials(AwsCredentialProvider);
+struct IamRoleCredentialProvider(AwsCredentialProvider);
 
 #[async_trait::async_trait]
-impl CredentialProvider for RoleCredentials {
+impl CredentialProvider for IamRoleCredentialProvider {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
         let credential = self.0.get_credential().await;
         credential.map_err(|error| object_store::Error::Generic {
             store: "S3",
-            source: Box::new(MissingCredentials(error)),
+            source: Box::new(MissingS3Credentials(error)),
         })
     }
 }

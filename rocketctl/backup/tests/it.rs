@@ -116,7 +116,7 @@ impl BackupFixture {
     async fn back_up(&mut self, at: i64) -> u64 {
         self.clock.0.store(at, Ordering::Relaxed);
         let created = self.source.back_up(&self.objects, at).await.unwrap();
-        assert_eq!(created.saved_range.end, self.store.written_offset());
+        assert_eq!(created.saved_phy_offsets.end, self.store.written_offset());
         created.uploaded_bytes
     }
 
@@ -181,7 +181,7 @@ async fn each_backup_adds_what_is_new_and_serves_its_own_time() {
     assert_eq!(rig.restore(None).await.unwrap(), (0, 301, 301));
 
     let pruned = prune(&rig.objects, 350_000, 500_000).await.unwrap();
-    assert_eq!(pruned.backups, 2);
+    assert_eq!(pruned.deleted_backup_count, 2);
     assert_eq!(list(&rig.objects).await.unwrap(), [300_000, 500_000]);
     assert_eq!(rig.restore(Some(399_999)).await.unwrap(), (0, 300, 300));
     assert_eq!(rig.restore(None).await.unwrap(), (0, 301, 301));
@@ -226,7 +226,10 @@ async fn files_that_retention_deletes_remain_in_older_backups() {
     let all = rig.store.written_offset() / SEGMENT;
     delete(2..all);
     let created = rig.source.back_up(&rig.objects, 300_000).await.unwrap();
-    assert_eq!(created.missed_range.unwrap().end, all * SEGMENT);
+    assert_eq!(
+        created.expired_unsaved_phy_offsets.unwrap().end,
+        all * SEGMENT
+    );
     let (min, max, _) = rig.restore(None).await.unwrap();
     assert!(min > 100 && max == 200, "{min}");
     assert_eq!(rig.restore(Some(290_000)).await.unwrap().1, 100);
@@ -510,7 +513,7 @@ async fn a_restored_dledger_group_continues_its_backups() {
         rig.send(messages);
         rig.store.advance_confirm(rig.store.written_offset());
         rig.store.drive_blocking();
-        rig.store.step(store::StoreBackgroundStep::SyncQueues);
+        rig.store.step(store::StoreBackgroundTaskKind::SyncQueues);
         let _ = fs::remove_file(rig.dir.path().join("store/abort"));
     }
     async fn restored(old: &BackupFixture, point: RestorePoint) -> BackupFixture {
@@ -537,7 +540,10 @@ async fn a_restored_dledger_group_continues_its_backups() {
     // A member that has copied only a part so far.
     let mut behind = restored(&old, RestorePoint::Name("half".to_owned())).await;
     let created = behind.source.back_up(&old.objects, 300_000).await.unwrap();
-    assert_eq!(created.partial_log_end, Some(behind.store.written_offset()));
+    assert_eq!(
+        created.lagging_store_end_phy_offset,
+        Some(behind.store.written_offset())
+    );
 
     let mut new = restored(&old, RestorePoint::Newest).await;
     let missing = old.find("commitlog/00000000000000000000").await;

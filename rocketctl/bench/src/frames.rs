@@ -14,8 +14,8 @@ const UNIQ_KEY_PREFIX: &str = "7F00000100002A139A5518B4AAC2";
 /// A request frame. Its variable parts have a fixed length.
 pub(crate) struct BenchRequestTemplate {
     bytes: Vec<u8>,
-    counter_pos: Option<usize>,
-    offset_pos: Option<usize>,
+    unique_key_counter_pos: Option<usize>,
+    pull_offset_pos: Option<usize>,
     born_timestamp_pos: Option<usize>,
     /// Position of the queue id, if it changes with each message, and the number of queues.
     queue_id_pos_and_count: Option<(usize, u32)>,
@@ -50,7 +50,7 @@ pub(crate) struct BenchPullOptions<'a> {
     /// An SQL92 expression without characters that JSON escapes.
     pub(crate) filter: Option<&'a str>,
     /// How long the broker waits for a message.
-    pub(crate) wait_ms: u64,
+    pub(crate) long_poll_timeout_ms: u64,
 }
 
 /// Slots are numbered from here, so that every opaque has the same number of digits.
@@ -92,8 +92,8 @@ impl BenchRequestTemplate {
         let (bytes, at) = frame(header, body);
         BenchRequestTemplate {
             bytes,
-            counter_pos: Some(at + before_key.len()),
-            offset_pos: None,
+            unique_key_counter_pos: Some(at + before_key.len()),
+            pull_offset_pos: None,
             born_timestamp_pos: Some(at + before_born.len()),
             queue_id_pos_and_count: None,
             message_number_span: None,
@@ -116,7 +116,7 @@ impl BenchRequestTemplate {
         BenchRequestTemplate {
             bytes: frame(header, body).0,
             // The new properties are behind the time and the queue, and before the counter.
-            counter_pos: self.counter_pos.map(|at| at + longer),
+            unique_key_counter_pos: self.unique_key_counter_pos.map(|at| at + longer),
             message_number_span: number_at.map(|(n, digits)| (8 + at + n, digits)),
             ..self
         }
@@ -152,7 +152,7 @@ impl BenchRequestTemplate {
             Some(expression) => ("SQL92", expression),
             None => ("TAG", "*"),
         };
-        let (wait_ms, flag) = match by.wait_ms {
+        let (wait_ms, flag) = match by.long_poll_timeout_ms {
             0 => (0, SUBSCRIPTION),
             wait_ms => (wait_ms, SUBSCRIPTION | SUSPEND),
         };
@@ -167,8 +167,8 @@ impl BenchRequestTemplate {
         let (bytes, at) = frame(header, &[]);
         BenchRequestTemplate {
             bytes,
-            counter_pos: None,
-            offset_pos: Some(at + before_offset.len()),
+            unique_key_counter_pos: None,
+            pull_offset_pos: Some(at + before_offset.len()),
             born_timestamp_pos: None,
             queue_id_pos_and_count: None,
             message_number_span: None,
@@ -185,8 +185,8 @@ impl BenchRequestTemplate {
         let (bytes, at) = frame(header, &[]);
         BenchRequestTemplate {
             bytes,
-            counter_pos: None,
-            offset_pos: None,
+            unique_key_counter_pos: None,
+            pull_offset_pos: None,
             born_timestamp_pos: Some(at + before_born.len()),
             queue_id_pos_and_count: None,
             message_number_span: None,
@@ -225,7 +225,7 @@ impl BenchRequestTemplate {
 
     /// Appends the frame to `out` with its variable parts filled in.
     pub(crate) fn write(&mut self, counter: u64, offset: u64, now_ms: u64, out: &mut Vec<u8>) {
-        if let Some(at) = self.counter_pos {
+        if let Some(at) = self.unique_key_counter_pos {
             hex(&mut self.bytes[at..at + 8], counter);
         }
         if let Some((at, queues)) = self.queue_id_pos_and_count {
@@ -235,7 +235,7 @@ impl BenchRequestTemplate {
         if let Some((at, digits)) = self.message_number_span {
             decimal(&mut self.bytes[at..at + digits], counter);
         }
-        if let Some(at) = self.offset_pos {
+        if let Some(at) = self.pull_offset_pos {
             decimal(&mut self.bytes[at..at + 12], offset);
         }
         if let Some(at) = self.born_timestamp_pos {
@@ -279,7 +279,7 @@ pub(crate) fn acknowledge(
         let start = start_of(queue).unwrap_or("0");
         let header = format!(
             r#"{{"code":200051,"extFields":{{"consumerGroup":"{group}","extraInfo":"{start} {time} {INVISIBLE_MS} {revive} 0 bench {queue} {offset}","offset":"{offset}","queueId":"{queue}","topic":"{topic}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":475}}"#,
-            FIRST_OPAQUE + popped.slot
+            FIRST_OPAQUE + popped.request_slot_index
         );
         out.extend_from_slice(&frame(header, &[]).0);
         messages += 1;
@@ -300,7 +300,7 @@ pub(crate) fn end_transaction(half_message: &BenchResponseView<'_>, out: &mut Ve
     };
     let header = format!(
         r#"{{"code":37,"extFields":{{"commitLogOffset":"{position}","commitOrRollback":"8","fromTransactionCheck":"false","msgId":"","producerGroup":"bench","tranStateTableOffset":"{queue_offset}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":409}}"#,
-        FIRST_OPAQUE + half_message.slot
+        FIRST_OPAQUE + half_message.request_slot_index
     );
     out.extend_from_slice(&frame(header, &[]).0);
     true
@@ -324,7 +324,7 @@ fn decimal(into: &mut [u8], mut value: u64) {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct BenchResponseView<'a> {
     pub(crate) code: i32,
-    pub(crate) slot: u32,
+    pub(crate) request_slot_index: u32,
     header: &'a [u8],
     pub(crate) body: &'a [u8],
 }
@@ -360,7 +360,7 @@ impl<'a> BenchResponseView<'a> {
         Ok(Some((
             BenchResponseView {
                 code,
-                slot,
+                request_slot_index: slot,
                 header,
                 body: &frame[4 + header_len..],
             },
@@ -545,7 +545,7 @@ mod tests {
     fn a_pull_can_filter_and_wait() {
         let by = BenchPullOptions {
             filter: Some("a = 7"),
-            wait_ms: 5_000,
+            long_poll_timeout_ms: 5_000,
         };
         let (header, _) = parsed(&mut BenchRequestTemplate::pull("T", 1, 0, 32, &by), 0, 0);
         let fields = &header["extFields"];
@@ -586,7 +586,10 @@ mod tests {
             None
         );
         let (response, used) = BenchResponseView::take(&bytes).unwrap().unwrap();
-        assert_eq!((response.code, response.slot, used), (0, 5, bytes.len()));
+        assert_eq!(
+            (response.code, response.request_slot_index, used),
+            (0, 5, bytes.len())
+        );
         assert_eq!(response.field("nextBeginOffset"), Some(42));
         assert_eq!(response.records(), 2);
     }

@@ -74,11 +74,11 @@ pub struct BenchWorkload {
     /// How many popped messages one gRPC call acknowledges. Stock clients make a call for each.
     pub acks_per_call: usize,
     pub connections: usize,
-    pub window: usize,
+    pub in_flight_per_connection: usize,
     pub topic: String,
     pub queues: u32,
     /// The consumer group that pops.
-    pub group: String,
+    pub consumer_group: String,
     /// Each message goes to the next queue. Otherwise each connection uses one queue.
     pub rotates_queues: bool,
     /// Properties that messages have besides tag and key, each as `name\u{1}value\u{2}`. In a
@@ -87,7 +87,7 @@ pub struct BenchWorkload {
     /// An SQL92 expression for pulls. Then all messages count that the broker has looked at.
     pub filter: Option<String>,
     /// Requests per second in all; `None` means a closed loop.
-    pub rate: Option<f64>,
+    pub requests_per_second: Option<f64>,
     pub warmup: Duration,
     pub duration: Duration,
     /// Processes whose CPU time is divided by the number of messages.
@@ -110,14 +110,14 @@ impl BenchWorkload {
             grpc: None,
             acks_per_call: 32,
             connections,
-            window,
+            in_flight_per_connection: window,
             topic: "RocketctlBench".into(),
             queues: 4,
-            group: "bench".into(),
+            consumer_group: "bench".into(),
             rotates_queues: false,
             properties: String::new(),
             filter: None,
-            rate: None,
+            requests_per_second: None,
             warmup: Duration::ZERO,
             duration: Duration::from_secs(1),
             broker_pids: Vec::new(),
@@ -148,7 +148,7 @@ pub fn waiting_pulls(
     let mut requests = Vec::new();
     let waiting = BenchPullOptions {
         filter: None,
-        wait_ms: wait.as_millis() as u64,
+        long_poll_timeout_ms: wait.as_millis() as u64,
     };
     for queue in 0..queues {
         BenchRequestTemplate::pull(topic, queue, queue, 32, &waiting).write(0, 0, 0, &mut requests);
@@ -169,7 +169,7 @@ pub fn waiting_pulls(
         responses.extend_from_slice(&some[..got]);
         if let Some((response, _)) = BenchResponseView::take(&responses)? {
             ensure!(
-                response.slot == queues,
+                response.request_slot_index == queues,
                 "a pull did not wait: {}",
                 response.remark()
             );
@@ -212,21 +212,21 @@ pub struct BenchLoadReport {
 }
 
 struct BenchInFlightRequestSlot {
-    template: BenchRequestSource,
-    due: Instant,
+    template: BenchRequestFrameSource,
+    scheduled_send_at: Instant,
     /// Popped messages, and how many of their acknowledgements are not answered yet.
-    popped_and_unacked: (u64, u64),
+    popped_and_unacked_counts: (u64, u64),
 }
 
 /// The requests of a slot.
-enum BenchRequestSource {
+enum BenchRequestFrameSource {
     /// One after the other is made of this frame.
     Made(BenchRequestTemplate),
     /// These are sent in turns.
     Signed(Vec<Vec<u8>>),
 }
 
-impl BenchRequestSource {
+impl BenchRequestFrameSource {
     fn write(&mut self, counter: u64, offset: u64, now_ms: u64, out: &mut Vec<u8>) {
         match self {
             Self::Made(template) => template.write(counter, offset, now_ms, out),
@@ -251,7 +251,7 @@ pub(crate) struct LoadGeneratorStats {
     messages: u64,
     failures: u64,
     latency: Histogram<u64>,
-    lateness: Histogram<u64>,
+    send_schedule_delay: Histogram<u64>,
     first_failure: Option<String>,
 }
 
@@ -275,7 +275,7 @@ impl LoadGeneratorStats {
             messages: 0,
             failures: 0,
             latency: Histogram::new_with_bounds(1, 120_000_000, 3)?,
-            lateness: Histogram::new_with_bounds(1, 120_000_000, 3)?,
+            send_schedule_delay: Histogram::new_with_bounds(1, 120_000_000, 3)?,
             first_failure: None,
         })
     }
@@ -305,7 +305,7 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
             epoll::EventFlags::IN,
         )?;
         let queue = n as u32 % load.queues;
-        let slots = (0..load.window as u32)
+        let slots = (0..load.in_flight_per_connection as u32)
             .map(|slot| {
                 let template = match load.kind {
                     BenchWorkloadKind::Send { .. } if load.rotates_queues => {
@@ -322,7 +322,7 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
                     BenchWorkloadKind::Pull { count } => {
                         let by = BenchPullOptions {
                             filter: load.filter.as_deref(),
-                            wait_ms: 0,
+                            long_poll_timeout_ms: 0,
                         };
                         BenchRequestTemplate::pull(&load.topic, queue, slot, count, &by)
                     }
@@ -330,7 +330,7 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
                         BenchRequestTemplate::half_message(&load.topic, queue, slot, &body)
                     }
                     BenchWorkloadKind::Pop { count, .. } => {
-                        BenchRequestTemplate::pop(&load.topic, &load.group, slot, count)
+                        BenchRequestTemplate::pop(&load.topic, &load.consumer_group, slot, count)
                     }
                 };
                 let template = match &load.properties[..] {
@@ -339,21 +339,21 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
                 };
                 let template = match &load.signed_by {
                     Some(user) => {
-                        BenchRequestSource::Signed(template.signed(user, SIGNED, unix_ms())?)
+                        BenchRequestFrameSource::Signed(template.signed(user, SIGNED, unix_ms())?)
                     }
-                    None => BenchRequestSource::Made(template),
+                    None => BenchRequestFrameSource::Made(template),
                 };
                 Ok(BenchInFlightRequestSlot {
                     template,
-                    due: Instant::now(),
-                    popped_and_unacked: (0, 0),
+                    scheduled_send_at: Instant::now(),
+                    popped_and_unacked_counts: (0, 0),
                 })
             })
             .collect::<Result<_>>()?;
         connections.push(LoadGeneratorConnection {
             socket,
             slots,
-            idle_slots: (0..load.window as u32).rev().collect(),
+            idle_slots: (0..load.in_flight_per_connection as u32).rev().collect(),
             input: vec![0; READ_BUFFER],
             input_len: 0,
             output: Vec::new(),
@@ -365,14 +365,17 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
 
     let began = Instant::now();
     // The timer starts after `began`, so at each tick a request is already due.
-    let timer = load.rate.map(|rate| pace(&poll, rate)).transpose()?;
+    let timer = load
+        .requests_per_second
+        .map(|rate| pace(&poll, rate))
+        .transpose()?;
     let (measure_from, stop_at) = (began + load.warmup, began + load.warmup + load.duration);
     let mut generator = LoadGenerator {
         workload: load,
         epoll: poll,
         connections,
-        counter: 0,
-        next_due: began,
+        unique_key_counter: 0,
+        next_send_at: began,
         next_connection: 0,
     };
     let mut tally = LoadGeneratorStats::new()?;
@@ -380,7 +383,7 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
     let own = std::process::id();
     let mut events = Vec::with_capacity(load.connections);
 
-    if load.rate.is_none() {
+    if load.requests_per_second.is_none() {
         for n in 0..generator.connections.len() {
             generator.refill(n, began)?;
         }
@@ -458,11 +461,11 @@ pub(crate) fn report(
     let ms = |q: f64| tally.latency.value_at_quantile(q) as f64 / 1000.0;
     let client_cores = client_cpu / seconds;
     let lateness = load
-        .rate
-        .map(|_| tally.lateness.value_at_quantile(0.99) as f64 / 1000.0);
+        .requests_per_second
+        .map(|_| tally.send_schedule_delay.value_at_quantile(0.99) as f64 / 1000.0);
     BenchLoadReport {
         connections: load.connections,
-        window: load.window,
+        window: load.in_flight_per_connection,
         seconds,
         messages: tally.messages,
         failures: tally.failures,
@@ -513,8 +516,8 @@ struct LoadGenerator<'a> {
     workload: &'a BenchWorkload,
     epoll: OwnedFd,
     connections: Vec<LoadGeneratorConnection>,
-    counter: u64,
-    next_due: Instant,
+    unique_key_counter: u64,
+    next_send_at: Instant,
     /// The connection that sends next in an open loop.
     next_connection: usize,
 }
@@ -533,10 +536,14 @@ impl LoadGenerator<'_> {
         let link = &mut self.connections[n];
         while let Some(slot) = link.idle_slots.pop() {
             let s = &mut link.slots[slot as usize];
-            s.due = now;
-            self.counter += 1;
-            s.template
-                .write(self.counter, link.pull_offset, now_ms, &mut link.output);
+            s.scheduled_send_at = now;
+            self.unique_key_counter += 1;
+            s.template.write(
+                self.unique_key_counter,
+                link.pull_offset,
+                now_ms,
+                &mut link.output,
+            );
         }
         self.flush(n)
     }
@@ -544,11 +551,11 @@ impl LoadGenerator<'_> {
     /// Open loop: sends all requests that are due while there are free slots, on the connections in
     /// turns.
     fn send_due(&mut self, now: Instant, tally: &mut LoadGeneratorStats) -> Result<()> {
-        let Some(rate) = self.workload.rate else {
+        let Some(rate) = self.workload.requests_per_second else {
             return Ok(());
         };
         let (gap, now_ms) = (Duration::from_secs_f64(1.0 / rate), unix_ms());
-        while self.next_due <= now {
+        while self.next_send_at <= now {
             let free = (0..self.connections.len())
                 .map(|i| (self.next_connection + i) % self.connections.len())
                 .find(|&i| !self.connections[i].idle_slots.is_empty());
@@ -559,15 +566,19 @@ impl LoadGenerator<'_> {
                 break;
             };
             let s = &mut link.slots[slot as usize];
-            s.due = self.next_due;
-            let late = Instant::now().saturating_duration_since(s.due);
+            s.scheduled_send_at = self.next_send_at;
+            let late = Instant::now().saturating_duration_since(s.scheduled_send_at);
             tally
-                .lateness
+                .send_schedule_delay
                 .saturating_record((late.as_micros() as u64).max(1));
-            self.counter += 1;
-            s.template
-                .write(self.counter, link.pull_offset, now_ms, &mut link.output);
-            self.next_due += gap;
+            self.unique_key_counter += 1;
+            s.template.write(
+                self.unique_key_counter,
+                link.pull_offset,
+                now_ms,
+                &mut link.output,
+            );
+            self.next_send_at += gap;
             self.flush(n)?;
         }
         Ok(())
@@ -580,23 +591,23 @@ impl LoadGenerator<'_> {
         while let Some((response, used)) = BenchResponseView::take(&link.input[at..link.input_len])?
         {
             at += used;
-            let Some(slot) = link.slots.get_mut(response.slot as usize) else {
-                bail!("an answer for slot {}", response.slot)
+            let Some(slot) = link.slots.get_mut(response.request_slot_index as usize) else {
+                bail!("an answer for slot {}", response.request_slot_index)
             };
             if let BenchWorkloadKind::Pop {
                 acknowledge: true, ..
             } = self.workload.kind
                 && response.code == 0
             {
-                let (_, open) = &mut slot.popped_and_unacked;
+                let (_, open) = &mut slot.popped_and_unacked_counts;
                 if *open == 0 {
                     let messages = acknowledge(
                         &response,
                         &self.workload.topic,
-                        &self.workload.group,
+                        &self.workload.consumer_group,
                         &mut link.output,
                     );
-                    slot.popped_and_unacked = (messages, messages);
+                    slot.popped_and_unacked_counts = (messages, messages);
                     continue;
                 }
                 *open -= 1;
@@ -610,8 +621,10 @@ impl LoadGenerator<'_> {
             {
                 continue;
             }
-            let micros = now.saturating_duration_since(slot.due).as_micros() as u64;
-            link.idle_slots.push(response.slot);
+            let micros = now
+                .saturating_duration_since(slot.scheduled_send_at)
+                .as_micros() as u64;
+            link.idle_slots.push(response.request_slot_index);
             let messages = match self.workload.kind {
                 BenchWorkloadKind::Send { .. } | BenchWorkloadKind::Transactions { .. } => {
                     u64::from(response.code == 0)
@@ -632,7 +645,7 @@ impl LoadGenerator<'_> {
                     }
                 }
                 BenchWorkloadKind::Pop { acknowledge, .. } => match (response.code, acknowledge) {
-                    (0, true) => slot.popped_and_unacked.0,
+                    (0, true) => slot.popped_and_unacked_counts.0,
                     (0, false) => response.records(),
                     _ => 0,
                 },
@@ -650,7 +663,7 @@ impl LoadGenerator<'_> {
         }
         link.input.copy_within(at..link.input_len, 0);
         link.input_len -= at;
-        if go_on && self.workload.rate.is_none() {
+        if go_on && self.workload.requests_per_second.is_none() {
             self.refill(n, now)
         } else {
             self.flush(n)
@@ -732,9 +745,9 @@ mod tests {
             kind: BenchWorkloadKind::Send { body_size: 100 },
             broker: echo_broker(),
             connections: 2,
-            window: 4,
+            in_flight_per_connection: 4,
             topic: "T".into(),
-            rate,
+            requests_per_second: rate,
             warmup: Duration::from_millis(20),
             duration: Duration::from_millis(200),
             broker_pids: vec![std::process::id()],

@@ -59,7 +59,7 @@ pub(crate) struct CachedAdminResponse<T> {
     pub(crate) value: Option<Arc<T>>,
     pub(crate) fetched_at_ms: i64,
     /// The response before, for rates.
-    pub(crate) previous: Option<(i64, Arc<T>)>,
+    pub(crate) previous_time_and_value: Option<(i64, Arc<T>)>,
     /// Why there is no response; `None` if it is still on its way.
     pub(crate) failure: Option<Arc<AdminError>>,
 }
@@ -92,7 +92,7 @@ impl<T> Clone for CachedAdminResponse<T> {
         Self {
             value: self.value.clone(),
             fetched_at_ms: self.fetched_at_ms,
-            previous: self.previous.clone(),
+            previous_time_and_value: self.previous_time_and_value.clone(),
             failure: self.failure.clone(),
         }
     }
@@ -103,7 +103,7 @@ impl<T> Default for CachedAdminResponse<T> {
         Self {
             value: None,
             fetched_at_ms: 0,
-            previous: None,
+            previous_time_and_value: None,
             failure: None,
         }
     }
@@ -227,7 +227,7 @@ impl<T> CachedAdminResponse<T> {
         match response {
             Ok(value) => {
                 let last = self.value.take().map(|value| (self.fetched_at_ms, value));
-                self.previous = last;
+                self.previous_time_and_value = last;
                 self.value = Some(Arc::new(value));
                 self.fetched_at_ms = now_ms();
                 self.failure = None;
@@ -309,7 +309,7 @@ pub(crate) struct BrokerStatusReport {
 #[derive(Debug, Default)]
 pub(crate) struct DelayedAndHalfMessageStats {
     /// Those with a delivery time, by topic; `None` if the broker has no timers.
-    pub(crate) timers_by_topic: Option<BTreeMap<String, i64>>,
+    pub(crate) timer_message_count_by_topic: Option<BTreeMap<String, i64>>,
     /// The queues of all levels, also with messages that were delivered; `None` if no message ever
     /// had one.
     pub(crate) delay_queues: Option<TopicStatsTable>,
@@ -317,15 +317,15 @@ pub(crate) struct DelayedAndHalfMessageStats {
     /// configuration.
     pub(crate) delay_levels: Option<String>,
     /// Up to where the transactions of each queue are decided.
-    pub(crate) transactions: Option<ConsumeStats>,
+    pub(crate) half_queue_progress: Option<ConsumeStats>,
 }
 
 /// What name servers have said of each broker group last, and when. They forget a broker that is
 /// down. Its row must not disappear with it.
 #[derive(Default)]
-struct RecentBrokerGroups(BTreeMap<String, (Instant, BrokerData)>);
+struct LastSeenBrokerGroupCache(BTreeMap<String, (Instant, BrokerData)>);
 
-impl RecentBrokerGroups {
+impl LastSeenBrokerGroupCache {
     /// Adds the groups that have disappeared a short time ago.
     fn complete(&mut self, info: &mut ClusterInfo, now: Instant) {
         for (name, data) in &info.broker_addr_table {
@@ -343,38 +343,38 @@ impl RecentBrokerGroups {
 }
 
 /// All responses of one cluster.
-pub(crate) struct ConsoleClusterCache {
+pub(crate) struct ClusterAdminResponseCache {
     client: Arc<ThrottledAdminClient>,
     cluster_info: TtlCache<ClusterInfo>,
-    recent_broker_groups: Mutex<RecentBrokerGroups>,
-    reports: TtlCache<BrokerStatusReport>,
+    last_seen_broker_groups: Mutex<LastSeenBrokerGroupCache>,
+    broker_status_reports: TtlCache<BrokerStatusReport>,
     topics: TtlCache<BTreeSet<String>>,
     routes: TtlCache<Option<TopicRouteData>>,
     topic_configs: TtlCache<Option<TopicConfig>>,
     topic_stats: TtlCache<TopicStatsTable>,
-    groups_by_topic: TtlCache<BTreeSet<String>>,
+    consumer_groups_by_topic: TtlCache<BTreeSet<String>>,
     consumer_groups: TtlCache<(DataVersion, BTreeSet<String>)>,
-    group_configs: TtlCache<Option<SubscriptionGroupConfig>>,
-    progress: TtlCache<BrokerConsumeProgress>,
-    members: TtlCache<Option<ConsumerConnection>>,
+    consumer_group_configs: TtlCache<Option<SubscriptionGroupConfig>>,
+    consume_progress: TtlCache<BrokerConsumeProgress>,
+    consumer_connections: TtlCache<Option<ConsumerConnection>>,
     running_info: TtlCache<ConsumerRunningInfo>,
     producers: TtlCache<ProducerTableInfo>,
-    pending_messages: TtlCache<DelayedAndHalfMessageStats>,
-    parent_topics: TtlCache<GetParentTopicInfoResponseBody>,
+    delayed_and_half_stats: TtlCache<DelayedAndHalfMessageStats>,
+    lite_parent_topics: TtlCache<GetParentTopicInfoResponseBody>,
     lite_topics: TtlCache<GetLiteTopicInfoResponseBody>,
     saved_searches: TtlCache<BTreeMap<String, String>>,
-    newest_tags: TtlCache<Vec<String>>,
-    lag_trends: Mutex<HashMap<String, VecDeque<(i64, i64)>>>,
+    newest_message_tags: TtlCache<Vec<String>>,
+    lag_history_by_consumer_group: Mutex<HashMap<String, VecDeque<(i64, i64)>>>,
 }
 
 /// One page's view of the responses, with its time limit.
 pub(crate) struct AdminResponseCacheReader {
     client: Arc<ThrottledAdminClient>,
-    cluster: Arc<ConsoleClusterCache>,
+    cluster: Arc<ClusterAdminResponseCache>,
     deadline: tokio::time::Instant,
 }
 
-impl ConsoleClusterCache {
+impl ClusterAdminResponseCache {
     pub(crate) fn new(admin: AdminClient) -> Self {
         Self {
             client: Arc::new(ThrottledAdminClient {
@@ -384,25 +384,25 @@ impl ConsoleClusterCache {
                 unresponsive_servers: Mutex::default(),
             }),
             cluster_info: TtlCache::default(),
-            recent_broker_groups: Mutex::default(),
-            reports: TtlCache::default(),
+            last_seen_broker_groups: Mutex::default(),
+            broker_status_reports: TtlCache::default(),
             topics: TtlCache::default(),
             routes: TtlCache::default(),
             topic_configs: TtlCache::default(),
             topic_stats: TtlCache::default(),
-            groups_by_topic: TtlCache::default(),
+            consumer_groups_by_topic: TtlCache::default(),
             consumer_groups: TtlCache::default(),
-            group_configs: TtlCache::default(),
-            progress: TtlCache::default(),
-            members: TtlCache::default(),
+            consumer_group_configs: TtlCache::default(),
+            consume_progress: TtlCache::default(),
+            consumer_connections: TtlCache::default(),
             running_info: TtlCache::default(),
             producers: TtlCache::default(),
-            pending_messages: TtlCache::default(),
-            parent_topics: TtlCache::default(),
+            delayed_and_half_stats: TtlCache::default(),
+            lite_parent_topics: TtlCache::default(),
             lite_topics: TtlCache::default(),
             saved_searches: TtlCache::default(),
-            newest_tags: TtlCache::default(),
-            lag_trends: Mutex::default(),
+            newest_message_tags: TtlCache::default(),
+            lag_history_by_consumer_group: Mutex::default(),
         }
     }
 
@@ -432,8 +432,8 @@ impl ConsoleClusterCache {
         self.routes.invalidate(subject);
         self.topic_configs.invalidate(subject);
         self.topic_stats.invalidate(subject);
-        self.group_configs.invalidate(subject);
-        self.progress.invalidate(subject);
+        self.consumer_group_configs.invalidate(subject);
+        self.consume_progress.invalidate(subject);
     }
 }
 
@@ -454,7 +454,7 @@ impl AdminResponseCacheReader {
         let ask = |admin: AdminClient| async move {
             let mut info = admin.cluster_info().await?;
             cluster
-                .recent_broker_groups
+                .last_seen_broker_groups
                 .lock()
                 .complete(&mut info, Instant::now());
             Ok(info)
@@ -497,7 +497,7 @@ impl AdminResponseCacheReader {
             })
         };
         self.cluster
-            .reports
+            .broker_status_reports
             .get(self, address, "", cluster_wide_ttl(brokers, 4), ask)
             .await
     }
@@ -564,7 +564,7 @@ impl AdminResponseCacheReader {
     ) -> CachedAdminResponse<GetParentTopicInfoResponseBody> {
         let (broker, name) = (address.to_owned(), topic.to_owned());
         let ask = |admin: AdminClient| async move { admin.parent_topic_info(&broker, &name).await };
-        let known = &self.cluster.parent_topics;
+        let known = &self.cluster.lite_parent_topics;
         known.get(self, address, topic, DETAIL_TTL, ask).await
     }
 
@@ -592,7 +592,7 @@ impl AdminResponseCacheReader {
                 Ok(admin.topic_consume_by_who(&broker, &name).await?.group_list)
             };
             self.cluster
-                .groups_by_topic
+                .consumer_groups_by_topic
                 .get(self, address, topic, LONG_TTL, ask)
         });
         let known = join_all(asked).await;
@@ -645,7 +645,7 @@ impl AdminResponseCacheReader {
         let ask =
             |admin: AdminClient| async move { admin.subscription_group(&broker, &name).await };
         self.cluster
-            .group_configs
+            .consumer_group_configs
             .get(self, address, group, LONG_TTL, ask)
             .await
     }
@@ -659,7 +659,7 @@ impl AdminResponseCacheReader {
         let (broker, name) = (address.to_owned(), group.to_owned());
         let ask = |admin: AdminClient| async move { admin.consume_progress(&broker, &name).await };
         self.cluster
-            .progress
+            .consume_progress
             .get(self, address, group, fresh, ask)
             .await
     }
@@ -675,7 +675,7 @@ impl AdminResponseCacheReader {
         let ask =
             |admin: AdminClient| async move { admin.consumer_connection(&broker, &name).await };
         self.cluster
-            .members
+            .consumer_connections
             .get(self, address, group, fresh, ask)
             .await
     }
@@ -737,17 +737,17 @@ impl AdminResponseCacheReader {
             );
             let timers = unless_forbidden(timers)?;
             Ok(DelayedAndHalfMessageStats {
-                timers_by_topic: timers
+                timer_message_count_by_topic: timers
                     .map(|topics| topics.into_iter().map(|(t, m)| (t, m.count)).collect()),
                 delay_queues: unless_forbidden(levels)?,
                 delay_levels: config
                     .ok()
                     .and_then(|c| c.values.get("messageDelayLevel").cloned()),
-                transactions: unless_forbidden(transactions)?,
+                half_queue_progress: unless_forbidden(transactions)?,
             })
         };
         self.cluster
-            .pending_messages
+            .delayed_and_half_stats
             .get(self, address, "", cluster_wide_ttl(brokers, 4), ask)
             .await
     }
@@ -771,14 +771,14 @@ impl AdminResponseCacheReader {
         let ask = |admin: AdminClient| async move { admin.newest_tags(&broker, &sampled).await };
         let subject = format!("{}\n{}", queue.topic, queue.queue_id);
         self.cluster
-            .newest_tags
+            .newest_message_tags
             .get(self, address, &subject, LONG_TTL, ask)
             .await
     }
 
     /// Adds a value to a trend, and returns the trend: times in milliseconds, and values.
     pub(crate) fn trend(&self, name: String, value: Option<i64>) -> Vec<(i64, i64)> {
-        let mut trends = self.cluster.lag_trends.lock();
+        let mut trends = self.cluster.lag_history_by_consumer_group.lock();
         let now = now_ms();
         if !trends.contains_key(&name) && trends.len() >= MAX_TRENDS {
             let forget = i64::try_from(EVICT_AFTER.as_millis()).unwrap_or(i64::MAX);

@@ -9,6 +9,6 @@ mod pages;
 mod web;
 
 pub use web::{
-    AuthProxy, ConsoleSettings, DEFAULT_PORT, HeaderName, IpNet, ParseIpNetworkError,
+    AuthProxySettings, ConsoleSettings, DEFAULT_PORT, HeaderName, IpNet, ParseIpNetworkError,
     is_valid_base_path, network, serve,
 };

@@ -10,7 +10,7 @@ use protocol::body::PERM_READ;
 
 use super::failover;
 use crate::client::{admin, broker_admin};
-use crate::confirm::{ConfirmArgs, MessageLossKind};
+use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
 use crate::global_args::GlobalArgs;
 use crate::output::OutputFormat;
 
@@ -59,7 +59,7 @@ struct BrokerSelector {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum BrokerAccessMode {
+enum BrokerCommandReadOrChange {
     Read,
     Change,
 }
@@ -69,7 +69,7 @@ impl BrokerSelector {
     async fn addresses(
         &self,
         admin: &AdminClient,
-        access: BrokerAccessMode,
+        access: BrokerCommandReadOrChange,
     ) -> Result<Vec<String>> {
         if let Some(address) = &self.address {
             return Ok(vec![address.clone()]);
@@ -85,7 +85,7 @@ impl BrokerSelector {
             );
             groups.retain(|group, _| group == name);
         }
-        if access == BrokerAccessMode::Change {
+        if access == BrokerCommandReadOrChange::Change {
             require_masters(groups.values())?;
         }
         Ok(masters(&groups).into_values().collect())
@@ -105,8 +105,12 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
         BrokerCommand::Status(args) => {
             let admin = args.which.admin(global)?;
             let mut all = BTreeMap::new();
-            for address in args.which.addresses(&admin, BrokerAccessMode::Read).await? {
-                let mut stats = admin.broker_runtime_info(&address).await?.raw;
+            for address in args
+                .which
+                .addresses(&admin, BrokerCommandReadOrChange::Read)
+                .await?
+            {
+                let mut stats = admin.broker_runtime_info(&address).await?.raw_table;
                 // Other brokers refuse the request.
                 if let Ok(status) = admin.failover_status(&address).await {
                     stats.extend(failover::member_values(&status));
@@ -120,13 +124,17 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
             if !args.changes.is_empty() {
                 let addresses = args
                     .which
-                    .addresses(&admin, BrokerAccessMode::Change)
+                    .addresses(&admin, BrokerCommandReadOrChange::Change)
                     .await?;
                 return change_config(&admin, &addresses, &args).await;
             }
             let wanted = args.key.as_deref().unwrap_or_default();
             let mut all = BTreeMap::new();
-            for address in args.which.addresses(&admin, BrokerAccessMode::Read).await? {
+            for address in args
+                .which
+                .addresses(&admin, BrokerCommandReadOrChange::Read)
+                .await?
+            {
                 let mut values = admin.broker_config(&address).await?.values;
                 values.retain(|key, _| key.to_lowercase().contains(&wanted.to_lowercase()));
                 all.insert(address, values);
@@ -150,7 +158,7 @@ async fn change_config(
         .iter()
         .map(|c| parse_key_value(c))
         .collect::<Result<BTreeMap<_, _>>>()?;
-    let (mut worst, mut effects) = (MessageLossKind::Deleted, Vec::new());
+    let (mut worst, mut effects) = (MessageLossToConfirm::Deleted, Vec::new());
     for address in addresses {
         let present = admin.broker_config(address).await?.values;
         for (key, new) in &changes {
@@ -162,11 +170,11 @@ async fn change_config(
                 continue;
             };
             let verb = match loss {
-                MessageLossKind::Hidden => {
+                MessageLossToConfirm::Hidden => {
                     worst = loss;
                     "hides"
                 }
-                MessageLossKind::Deleted => "can delete",
+                MessageLossToConfirm::Deleted => "can delete",
             };
             effects.push(format!(
                 "{key}={new} instead of {old} {verb} messages on {address}"
@@ -187,7 +195,7 @@ async fn change_config(
 }
 
 /// What the change of a key does to stored messages.
-fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLossKind> {
+fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLossToConfirm> {
     let is_on = |value: &str| value.eq_ignore_ascii_case("true");
     let number = |value: &str| value.parse::<i64>().ok();
     let is_lower = (number(new).zip(number(old))).is_some_and(|(new, old)| new < old);
@@ -195,19 +203,21 @@ fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLossKind> {
         |perm: &str| number(perm).is_none_or(|p| p.max(0) & i64::from(PERM_READ) != 0);
     let (loss, applies) = match key {
         "brokerPermission" => (
-            MessageLossKind::Hidden,
+            MessageLossToConfirm::Hidden,
             is_readable(old) && !is_readable(new),
         ),
         "storePathRootDir" | "storePathCommitLog" | "storePathDLedgerCommitLog" => {
-            (MessageLossKind::Hidden, new != old)
+            (MessageLossToConfirm::Hidden, new != old)
         }
-        "enableDLegerCommitLog" => (MessageLossKind::Hidden, is_on(new) != is_on(old)),
-        "timerWheelEnable" | "enableLmq" => (MessageLossKind::Hidden, is_on(old) && !is_on(new)),
-        "cleanFileForciblyEnable" => (MessageLossKind::Deleted, is_on(new) && !is_on(old)),
+        "enableDLegerCommitLog" => (MessageLossToConfirm::Hidden, is_on(new) != is_on(old)),
+        "timerWheelEnable" | "enableLmq" => {
+            (MessageLossToConfirm::Hidden, is_on(old) && !is_on(new))
+        }
+        "cleanFileForciblyEnable" => (MessageLossToConfirm::Deleted, is_on(new) && !is_on(old)),
         "fileReservedTime"
         | "diskSpaceCleanForciblyRatio"
         | "minLiteTTl"
-        | "transactionCheckMax" => (MessageLossKind::Deleted, is_lower),
+        | "transactionCheckMax" => (MessageLossToConfirm::Deleted, is_lower),
         _ => return None,
     };
     applies.then_some(loss)

@@ -106,7 +106,9 @@ async fn brokers(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
                     in_tps: stats.put_tps,
                     out_tps: stats.get_tps,
                     disk_ratio: stats.commit_log_disk_ratio,
-                    active: stats.active.unwrap_or(!stats.raw.is_empty()),
+                    active: stats
+                        .is_acting_as_master
+                        .unwrap_or(!stats.raw_table.is_empty()),
                     failure,
                 });
             }

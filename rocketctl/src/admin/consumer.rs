@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use admin::{
-    AdminClient, ConsumerGroupDescription, ConsumerGroupSummary, LiteLagSummary, OffsetResetTarget,
-    consumer_lag, require_masters,
+    AdminClient, ConsumerGroupDescription, ConsumerGroupSummary, LiteTopicLagSummary,
+    OffsetResetTarget, consumer_lag, require_masters,
 };
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
@@ -13,7 +13,7 @@ use protocol::response_code::NO_PERMISSION;
 use serde_json::{Value, json};
 
 use crate::client::admin;
-use crate::confirm::{ConfirmArgs, MessageLossKind};
+use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
 use crate::output::{OutputFormat, TextTable, format_duration, or_dash, sanitize, time};
 use crate::time_args::{at, before, duration};
 
@@ -172,7 +172,7 @@ fn print_description(group: &ConsumerGroupDescription) {
     }
 }
 
-fn print_lite_lag(lite: &LiteLagSummary) {
+fn print_lite_lag(lite: &LiteTopicLagSummary) {
     let (parent, lag) = (sanitize(&lite.parent_topic), lite.total_lag_count);
     if lag == 0 {
         say!("Lag in the lite topics of {parent}: 0");
@@ -229,7 +229,8 @@ async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
         let skipped: i64 = rows.iter().map(|row| row.skipped).sum();
         if skipped > 0 {
             let effect = format!("{group} skips unread messages of {topic} ({skipped} in all)");
-            args.confirm.confirm(MessageLossKind::Hidden, &effect)?;
+            args.confirm
+                .confirm(MessageLossToConfirm::Hidden, &effect)?;
         }
         for (broker, outcome) in admin
             .reset_offsets(&route, group, topic, args.to, true)

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use admin::{AdminClient, MessageExt, MessageSearch, MessageSearchCriteria, SearchLimits};
+use admin::{AdminClient, MessageExt, MessageSearch, MessageSearchCriteria, MessageSearchLimits};
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
 use protocol::body::{MessageQueue, TopicRouteData};
@@ -30,11 +30,11 @@ pub(crate) enum DeadLetterCommand {
         output: OutputFormat,
     },
     /// Send copies of dead letters to their group; the dead letters stay until they expire
-    Resend(ResendArgs),
+    Resend(DeadLetterResendArgs),
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct ResendArgs {
+pub(crate) struct DeadLetterResendArgs {
     /// Consumer group
     group: String,
     /// Message ids, as in `dead-letter list`
@@ -90,7 +90,7 @@ async fn newest(
         to_ms: i64::MAX,
         ..MessageSearchCriteria::default()
     };
-    let limits = SearchLimits {
+    let limits = MessageSearchLimits {
         max_matches: max,
         max_scanned: usize::MAX,
         timeout: Duration::MAX,
@@ -129,7 +129,7 @@ pub(crate) async fn run(name_servers: &str, command: DeadLetterCommand) -> Resul
     }
 }
 
-async fn resend(admin: &AdminClient, args: &ResendArgs) -> Result<()> {
+async fn resend(admin: &AdminClient, args: &DeadLetterResendArgs) -> Result<()> {
     let group = args.group.as_str();
     let (route, mut rows) = newest(admin, group, usize::MAX).await?;
     // A message that was resent and has failed again is there twice.

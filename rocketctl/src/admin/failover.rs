@@ -8,7 +8,7 @@ use clap::Args;
 use futures::future::join_all;
 use protocol::body::{DLedgerState, DLedgerStatus};
 use protocol::controller::{
-    BrokerGroupFailoverStatus, BrokerGroupState, ReplicaFailoverStatus, ReplicaId,
+    BrokerGroupFailoverStatus, ControllerBrokerGroupState, ReplicaFailoverStatus, ReplicaId,
 };
 use protocol::response_code::{self, REQUEST_CODE_NOT_SUPPORTED};
 
@@ -24,7 +24,7 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Args, Debug)]
-pub(crate) struct PromoteArgs {
+pub(crate) struct PromoteToMasterArgs {
     /// Broker name, as in `cluster list`
     group: String,
     /// The new master: its address, or its id such as `2` or `n1` (default: the best other member)
@@ -67,7 +67,7 @@ pub(crate) fn fixed_roles_error(name: &str) -> anyhow::Error {
     )
 }
 
-pub(crate) async fn promote(admin: &AdminClient, args: &PromoteArgs) -> Result<()> {
+pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> Result<()> {
     args.confirm.confirm_loss(args.accept_loss)?;
     let (group, to) = (args.group.as_str(), args.to.as_deref());
     let mut registered = admin.cluster_info().await?.broker_addr_table;
@@ -247,12 +247,12 @@ pub(crate) fn member_values(
 }
 
 /// The in-sync set as `1,2`.
-fn in_sync_text(state: &BrokerGroupState) -> String {
+fn in_sync_text(state: &ControllerBrokerGroupState) -> String {
     let ids: Vec<_> = state.in_sync.iter().map(ToString::to_string).collect();
     ids.join(",")
 }
 
-fn election_text(state: &BrokerGroupState) -> String {
+fn election_text(state: &ControllerBrokerGroupState) -> String {
     let election = &state.election;
     format!("{} at {}", election.reason, time(election.time_ms))
 }
@@ -262,7 +262,8 @@ pub(crate) fn groups_text(groups: &[BrokerGroupFailoverStatus]) -> String {
     let mut problems = String::new();
     for status in groups {
         let (name, state) = (&status.broker_name, status.state.as_ref());
-        let of = |text: fn(&BrokerGroupState) -> String| state.map(text).unwrap_or_default();
+        let of =
+            |text: fn(&ControllerBrokerGroupState) -> String| state.map(text).unwrap_or_default();
         let master = match &status.problem {
             Some(problem) => {
                 problems += &format!("{name} has no master: {problem}\n");

@@ -1,6 +1,6 @@
 //! The commands `message view` and `message query`.
 
-use admin::{MessageExt, MessageKeyKind, MessageQuery};
+use admin::{MessageExt, MessageKeyKind, MessageKeyQuery};
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use protocol::message::MessageId;
@@ -62,7 +62,9 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
                             args.id
                         )
                     })?;
-                    admin.view_message(&id.host.to_string(), id.offset).await?
+                    admin
+                        .view_message(&id.host.to_string(), id.phy_offset)
+                        .await?
                 }
             };
             let Some(message) = found else {
@@ -75,7 +77,7 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
             let found = admin
                 .query_topic(
                     &route,
-                    &MessageQuery::new(&args.topic, MessageKeyKind::Key, &args.key, args.max),
+                    &MessageKeyQuery::new(&args.topic, MessageKeyKind::Key, &args.key, args.max),
                 )
                 .await?;
             let values: Vec<Value> = found.iter().map(value).collect();

@@ -21,7 +21,7 @@ pub(crate) enum QuotaCommand {
     /// List the limits of all users and topics
     List(QuotaListArgs),
     /// Remove all limits of a user or a topic
-    Delete(QuotaOwnerArgs),
+    Delete(QuotaUserOrTopicArgs),
 }
 
 #[derive(ValueEnum, Clone, Copy, Debug)]
@@ -40,7 +40,7 @@ impl QuotaScope {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct QuotaOwnerArgs {
+pub(crate) struct QuotaUserOrTopicArgs {
     /// Whom the quota limits
     #[arg(value_enum)]
     scope: QuotaScope,
@@ -54,7 +54,7 @@ pub(crate) struct QuotaOwnerArgs {
 #[derive(Args, Debug)]
 pub(crate) struct QuotaSetArgs {
     #[command(flatten)]
-    owner: QuotaOwnerArgs,
+    owner: QuotaUserOrTopicArgs,
     #[command(flatten)]
     limits: QuotaLimitArgs,
 }
@@ -129,7 +129,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: QuotaCommand) -> Result<()
 /// Changes the quota on each master that has the user or topic.
 async fn change(
     global: &GlobalArgs,
-    owner: &QuotaOwnerArgs,
+    owner: &QuotaUserOrTopicArgs,
     change: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     let (admin, masters) = masters(global, &owner.target).await?;

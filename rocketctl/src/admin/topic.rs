@@ -1,7 +1,8 @@
 //! The commands `topic create`, `list`, `route` and `delete`.
 
 use admin::{
-    AdminClient, AdminError, MAX_NAME_LENGTH, TopicPatch, is_system_topic, is_valid_name, perm_text,
+    AdminClient, AdminError, MAX_NAME_LENGTH, TopicConfigPatch, is_system_topic, is_valid_name,
+    perm_text,
 };
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
@@ -9,7 +10,7 @@ use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
 use protocol::constants::MASTER_ID;
 
 use crate::client::admin;
-use crate::confirm::{ConfirmArgs, MessageLossKind};
+use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
 use crate::output::{OutputFormat, TextTable};
 
 /// The number of queues of a new topic on each broker, unless it is given.
@@ -177,12 +178,12 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
         "no master is registered on which the topic could be created"
     );
     let bit = |letter| if letter == 'r' { PERM_READ } else { PERM_WRITE };
-    let patch = TopicPatch {
+    let patch = TopicConfigPatch {
         read_queues: args.read_queues.or(args.queues).map(i32::from),
         write_queues: args.write_queues.or(args.queues).map(i32::from),
         perm: args.perm.as_ref().map(|perm| perm.chars().map(bit).sum()),
         order: args.order,
-        ..TopicPatch::default()
+        ..TopicConfigPatch::default()
     };
     let changes = admin
         .plan_topic_patch(&masters, &default_config(topic), &patch)
@@ -194,10 +195,11 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
         .collect();
     if !hidden.is_empty() {
         let effect = format!("this hides messages of {topic}: {}", hidden.join("; "));
-        args.confirm.confirm(MessageLossKind::Hidden, &effect)?;
+        args.confirm
+            .confirm(MessageLossToConfirm::Hidden, &effect)?;
     }
     let report = admin.apply_topic_changes(&changes).await;
-    for (change, result) in changes.iter().zip(&report.brokers) {
+    for (change, result) in changes.iter().zip(&report.broker_results) {
         if result.is_ok() {
             say!("create topic to {} success.", change.address);
         }
@@ -221,7 +223,8 @@ async fn delete(admin: &AdminClient, args: &TopicDeleteArgs) -> Result<()> {
         return Err(AdminError::TopicNotFound(topic.clone()).into());
     }
     let effect = format!("this deletes the topic {topic} with all its messages");
-    args.confirm.confirm(MessageLossKind::Deleted, &effect)?;
+    args.confirm
+        .confirm(MessageLossToConfirm::Deleted, &effect)?;
     admin
         .delete_topic(&masters, topic, cluster)
         .await

@@ -101,20 +101,20 @@ struct BackupAgentStatus {
     uploaded_bytes: u64,
     /// Why the last backup failed, or why old ones remain.
     error: Option<String>,
-    last_failed: bool,
+    has_last_attempt_failed: bool,
     /// It failed because the directory has backups of another log. Only the user can resolve that.
-    has_foreign_backups: bool,
+    has_backups_of_other_log: bool,
     /// Where the backups are.
-    url: String,
-    /// [`backup::BackupCreateOutcome::partial_log_end`] of the last attempt.
-    partial_log_end: Option<u64>,
+    repository_url: String,
+    /// [`backup::BackupCreateOutcome::lagging_store_end_phy_offset`] of the last attempt.
+    lagging_store_end_phy_offset: Option<u64>,
     last_attempt_at: Option<Instant>,
-    named_backups: BTreeMap<String, RequestedBackup>,
+    named_backups: BTreeMap<String, NamedBackupRequestState>,
 }
 
 /// A backup with a name that somebody asks for.
 #[derive(Debug)]
-struct RequestedBackup {
+struct NamedBackupRequestState {
     request: NamedBackupParams,
     requested_at: Instant,
     result: Option<NamedBackup>,
@@ -128,40 +128,41 @@ impl BackupAgentStatus {
         let limit =
             i64::try_from((2 * self.interval + OVERDUE_GRACE).as_millis()).unwrap_or(i64::MAX);
         let is_late = now_ms - self.last_success_ms.unwrap_or(self.started_ms) > limit;
-        let unknown = || match self.partial_log_end {
+        let unknown = || match self.lagging_store_end_phy_offset {
             Some(_) => format!(
                 "{} contains the backup of a longer log than this broker has",
-                self.url
+                self.repository_url
             ),
             None => "the first backup is not complete yet".to_owned(),
         };
-        (is_late || self.has_foreign_backups).then(|| self.error.clone().unwrap_or_else(unknown))
+        (is_late || self.has_backups_of_other_log)
+            .then(|| self.error.clone().unwrap_or_else(unknown))
     }
 
     /// Records an attempt without an error. A store that has less than its backup counts as saved
     /// only while it catches up.
     fn record_success(&mut self, began_ms: i64, copied: Option<u64>) {
-        if copied.is_none() || copied != self.partial_log_end {
+        if copied.is_none() || copied != self.lagging_store_end_phy_offset {
             self.last_success_ms = Some(began_ms);
         }
-        self.partial_log_end = copied;
+        self.lagging_store_end_phy_offset = copied;
     }
 }
 
 #[derive(Debug, Default)]
-struct BackupAgentState {
+struct SharedBackupAgentState {
     status: Mutex<BackupAgentStatus>,
     /// Requests for backups must be signed with this secret.
-    secret: Option<SigningKey>,
+    request_signing_key: Option<SigningKey>,
     backup_requested: Notify,
     store_root: PathBuf,
     drills: Option<RestoreDrillScheduler>,
 }
 
-impl BackupAgentState {
+impl SharedBackupAgentState {
     /// Whether the sender of a request may ask for a backup.
     fn is_authorized(&self, uri: &Uri, headers: &HeaderMap) -> bool {
-        let Some(secret) = &self.secret else {
+        let Some(secret) = &self.request_signing_key else {
             return true;
         };
         let signature = headers.get(AUTHORIZATION);
@@ -195,7 +196,7 @@ impl BackupAgentState {
         if known.named_backups.len() >= MAX_NAMES {
             return None;
         }
-        let asked = RequestedBackup {
+        let asked = NamedBackupRequestState {
             request: wish,
             requested_at: Instant::now(),
             result: None,
@@ -274,7 +275,7 @@ impl BackupAgentState {
     /// The response to `GET /stores/NAMESPACE/POD`: whether this broker has data.
     fn has_data(&self, namespace: &str, name: &str) -> Response {
         let directory = format!("/{namespace}/{name}");
-        if !self.status.lock().url.ends_with(&directory) {
+        if !self.status.lock().repository_url.ends_with(&directory) {
             return StatusCode::NOT_FOUND.into_response();
         }
         match pod::has_data(&self.store_root) {
@@ -286,9 +287,9 @@ impl BackupAgentState {
 
 /// The metrics of a sidecar that has just started.
 pub(super) fn metrics() -> String {
-    let state = BackupAgentState {
+    let state = SharedBackupAgentState {
         drills: Some(RestoreDrillScheduler::default()),
-        ..BackupAgentState::default()
+        ..SharedBackupAgentState::default()
     };
     state.metrics()
 }
@@ -303,17 +304,17 @@ pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> 
     // The first process of a container ignores signals that it does not handle.
     let mut stop = signal(SignalKind::terminate()).context("no signals")?;
     let secret = std::env::var(SECRET).ok().filter(|text| !text.is_empty());
-    let shared = Arc::new(BackupAgentState {
-        secret: secret.map(|text| SigningKey::new(&text)),
+    let shared = Arc::new(SharedBackupAgentState {
+        request_signing_key: secret.map(|text| SigningKey::new(&text)),
         store_root: args.store.clone(),
         drills: (args.drill_every.zip(args.drill_dir.clone()))
             .map(|(every, directory)| RestoreDrillScheduler::new(every, directory)),
-        ..BackupAgentState::default()
+        ..SharedBackupAgentState::default()
     });
     {
         let mut known = shared.status.lock();
         (known.interval, known.started_ms) = (every, now_ms());
-        known.url.clone_from(&args.to);
+        known.repository_url.clone_from(&args.to);
     }
     if let Some(address) = args.listen {
         serve(address, shared.clone())?;
@@ -352,7 +353,7 @@ pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> 
         _ = futures::future::join(backups, drills) => {}
         _ = stop.recv() => {}
     }
-    if args.sidecar && !shared.status.lock().last_failed {
+    if args.sidecar && !shared.status.lock().has_last_attempt_failed {
         let in_use = args.store.join(ABORT_FILE);
         let end = async {
             while in_use.exists() {
@@ -375,7 +376,7 @@ struct BackupAgent {
     repository: ReloadingBackupRepository,
     retention: Option<Duration>,
     last_pruned_at: Option<Instant>,
-    shared: Arc<BackupAgentState>,
+    shared: Arc<SharedBackupAgentState>,
 }
 
 impl BackupAgent {
@@ -396,8 +397,8 @@ impl BackupAgent {
         let mut known = self.shared.status.lock();
         known.failures += u64::from(error.is_some());
         known.error = error;
-        known.last_failed = failed;
-        known.has_foreign_backups = conflict;
+        known.has_last_attempt_failed = failed;
+        known.has_backups_of_other_log = conflict;
         known.error.is_none()
     }
 
@@ -425,11 +426,11 @@ impl BackupAgent {
         let failed_before = {
             let mut known = self.shared.status.lock();
             known.uploaded_bytes += created.uploaded_bytes;
-            known.record_success(began, created.partial_log_end);
+            known.record_success(began, created.lagging_store_end_phy_offset);
             known.error.is_some()
         };
         report(&created, failed_before);
-        if created.partial_log_end.is_some() {
+        if created.lagging_store_end_phy_offset.is_some() {
             return Ok(());
         }
         for (name, wish, _) in asked.into_iter().filter(|(.., rest)| rest.is_zero()) {
@@ -456,15 +457,15 @@ impl BackupAgent {
     }
 }
 
-fn serve(address: SocketAddr, shared: Arc<BackupAgentState>) -> Result<()> {
+fn serve(address: SocketAddr, shared: Arc<SharedBackupAgentState>) -> Result<()> {
     let (listener, _) =
         listen::bind(address).with_context(|| format!("cannot listen on {address}"))?;
     let listener = listener.register()?;
-    let metrics = async |State(shared): State<Arc<BackupAgentState>>| {
+    let metrics = async |State(shared): State<Arc<SharedBackupAgentState>>| {
         let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
         ([(CONTENT_TYPE, kind)], shared.metrics())
     };
-    let ask = async |State(shared): State<Arc<BackupAgentState>>,
+    let ask = async |State(shared): State<Arc<SharedBackupAgentState>>,
                      uri: Uri,
                      headers: HeaderMap,
                      Path(name): Path<String>,
@@ -477,8 +478,8 @@ fn serve(address: SocketAddr, shared: Arc<BackupAgentState>) -> Result<()> {
             None => StatusCode::TOO_MANY_REQUESTS.into_response(),
         }
     };
-    let state = async |State(shared): State<Arc<BackupAgentState>>| json(&shared.report());
-    let store = async |State(shared): State<Arc<BackupAgentState>>,
+    let state = async |State(shared): State<Arc<SharedBackupAgentState>>| json(&shared.report());
+    let store = async |State(shared): State<Arc<SharedBackupAgentState>>,
                        Path((namespace, pod)): Path<(String, String)>| {
         shared.has_data(&namespace, &pod)
     };
@@ -519,7 +520,7 @@ mod tests {
     #[test]
     fn a_store_that_stays_behind_its_backup_is_reported() {
         let mut state = BackupAgentStatus {
-            url: "s3://b/pod".to_owned(),
+            repository_url: "s3://b/pod".to_owned(),
             ..BackupAgentStatus::default()
         };
         state.record_success(0, Some(0));
@@ -536,11 +537,11 @@ mod tests {
             let signature = SigningKey::new(by).sign(text).parse().unwrap();
             HeaderMap::from_iter([(AUTHORIZATION, signature)])
         };
-        let open = BackupAgentState::default();
+        let open = SharedBackupAgentState::default();
         assert!(open.is_authorized(&uri, &HeaderMap::new()));
-        let guarded = BackupAgentState {
-            secret: Some(SigningKey::new("x")),
-            ..BackupAgentState::default()
+        let guarded = SharedBackupAgentState {
+            request_signing_key: Some(SigningKey::new("x")),
+            ..SharedBackupAgentState::default()
         };
         assert!(guarded.is_authorized(&uri, &signed("/backups/a?id=1", "x")));
         for wrong in [
@@ -554,7 +555,7 @@ mod tests {
 
     #[test]
     fn a_name_is_asked_for_once_by_each_id() {
-        let shared = BackupAgentState::default();
+        let shared = SharedBackupAgentState::default();
         let wish = |id: &str| NamedBackupParams {
             id: id.to_owned(),
             keep_seconds: None,

@@ -130,8 +130,8 @@ impl RestoreDrillHistory {
 #[derive(Debug, Default)]
 pub(super) struct RestoreDrillScheduler {
     interval: Duration,
-    directory: PathBuf,
-    record: Mutex<RestoreDrillHistory>,
+    scratch_directory: PathBuf,
+    history: Mutex<RestoreDrillHistory>,
     running: AtomicBool,
 }
 
@@ -139,13 +139,13 @@ impl RestoreDrillScheduler {
     pub(super) fn new(interval: Duration, directory: PathBuf) -> Self {
         Self {
             interval,
-            directory,
+            scratch_directory: directory,
             ..Self::default()
         }
     }
 
     pub(super) fn last(&self) -> Option<RestoreDrillResult> {
-        self.record.lock().last.clone()
+        self.history.lock().last.clone()
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -154,7 +154,7 @@ impl RestoreDrillScheduler {
 
     /// `since_ms` is the start of this process.
     pub(super) fn add_metrics(&self, page: &mut MetricsPage, since_ms: i64) {
-        let record = self.record.lock().clone();
+        let record = self.history.lock().clone();
         let last = record.last.unwrap_or_default();
         page.gauge(
             "rocketmq_backup_drill_last_success_timestamp_seconds",
@@ -206,13 +206,13 @@ impl RestoreDrillScheduler {
             read => read?.unwrap_or_default(),
         };
         record.count_interruptions();
-        *self.record.lock() = record;
+        *self.history.lock() = record;
         Ok(())
     }
 
     /// Returns the time until the next drill; `None` if nothing has ever been saved.
     async fn drill_if_due(&self, from: &BackupRepository) -> Result<Option<Duration>, BackupError> {
-        let mut record = self.record.lock().clone();
+        let mut record = self.history.lock().clone();
         let rest = record.due_in(self.interval, now_ms());
         if !rest.is_zero() {
             return Ok(Some(rest));
@@ -228,7 +228,7 @@ impl RestoreDrillScheduler {
         record.begin(now_ms());
         from.put_note(NOTE, &record).await?;
         self.running.store(true, Ordering::Relaxed);
-        let outcome = drill(from, &self.directory).await;
+        let outcome = drill(from, &self.scratch_directory).await;
         self.running.store(false, Ordering::Relaxed);
         match &outcome {
             Ok(summary) => tell!("{}  restore drill: {summary}", time(now_ms())),
@@ -238,7 +238,7 @@ impl RestoreDrillScheduler {
             ),
         }
         record.end(outcome.err().map(|error| format!("{error:#}")), now_ms());
-        self.record.lock().clone_from(&record);
+        self.history.lock().clone_from(&record);
         from.put_note(NOTE, &record).await?;
         Ok(Some(record.due_in(self.interval, now_ms())))
     }
@@ -307,7 +307,8 @@ async fn drill(from: &BackupRepository, directory: &Path) -> Result<String> {
     .await?;
     let checked = async {
         let name_servers = name_server.address().to_string();
-        let mut broker = RestoredBroker::start(&store, member.as_deref(), &name_servers)?;
+        let mut broker =
+            RestoreDrillBrokerProcess::start(&store, member.as_deref(), &name_servers)?;
         let checked = broker.check(restored.end_phy_offset).await;
         broker
             .process
@@ -321,19 +322,19 @@ async fn drill(from: &BackupRepository, directory: &Path) -> Result<String> {
     let messages = checked?;
     Ok(format!(
         "restored {} of {}; a broker serves {messages} messages",
-        size(restored.bytes),
+        size(restored.restored_bytes),
         time(restored.metadata_time_ms)
     ))
 }
 
 /// The process that serves the restored store, and a client for it.
-struct RestoredBroker {
+struct RestoreDrillBrokerProcess {
     process: Child,
     log: PathBuf,
     admin: AdminClient,
 }
 
-impl RestoredBroker {
+impl RestoreDrillBrokerProcess {
     /// `member` is its id as the only member of a dledger group.
     fn start(store: &Path, member: Option<&str>, name_servers: &str) -> Result<Self> {
         let user = security::user(NAME, crate::state::secrets::random()?);

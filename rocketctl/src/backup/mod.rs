@@ -16,7 +16,7 @@ use jiff::Timestamp;
 use operator_core::names;
 use serde::Serialize;
 
-use crate::confirm::{ConfirmArgs, MessageLossKind};
+use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
 use crate::output::{OutputFormat, time};
 use crate::time_args::{at, before, duration, now_ms};
 
@@ -36,7 +36,7 @@ pub(crate) enum BackupCommand {
     Prune(BackupPruneArgs),
     /// Fill the empty volume of a new cluster's broker from the backups of another cluster
     #[command(hide = true)]
-    RestorePod(pod::RestorePodArgs),
+    RestorePod(pod::RestorePodFromBackupArgs),
 }
 
 #[derive(Args, Debug)]
@@ -182,8 +182,8 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
             }
             say!(
                 "{} objects with {} are sound",
-                verified.objects,
-                size(verified.bytes)
+                verified.checked_object_count,
+                size(verified.checked_bytes)
             );
             Ok(())
         }
@@ -200,7 +200,7 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
             let directory = std::path::absolute(&args.to)?;
             say!(
                 "restored {} to {}, with the topics, consumer groups and consumer offsets of {}",
-                size(restored.bytes),
+                size(restored.restored_bytes),
                 directory.display(),
                 time(restored.metadata_time_ms)
             );
@@ -241,7 +241,7 @@ async fn prune(args: &BackupPruneArgs) -> Result<()> {
         )
     }));
     args.confirm
-        .confirm(MessageLossKind::Deleted, &effects.join("; "))?;
+        .confirm(MessageLossToConfirm::Deleted, &effects.join("; "))?;
     if let Some(name) = &args.name {
         from.remove_name(name).await?;
         say!("no backup has the name {name} any more");
@@ -250,8 +250,8 @@ async fn prune(args: &BackupPruneArgs) -> Result<()> {
         let pruned = backup::prune(&from, since, now_ms()).await?;
         say!(
             "deleted {} backups and {} objects",
-            pruned.backups,
-            pruned.objects
+            pruned.deleted_backup_count,
+            pruned.deleted_object_count
         );
     }
     Ok(())
@@ -260,7 +260,8 @@ async fn prune(args: &BackupPruneArgs) -> Result<()> {
 async fn create(args: &BackupCreateArgs) -> Result<()> {
     if args.keep.is_some() {
         let effect = format!("this deletes the older backups in {}", args.to);
-        args.confirm.confirm(MessageLossKind::Deleted, &effect)?;
+        args.confirm
+            .confirm(MessageLossToConfirm::Deleted, &effect)?;
     }
     if let Some(every) = args.every {
         return agent::run(args, every).await;
@@ -277,7 +278,7 @@ async fn create(args: &BackupCreateArgs) -> Result<()> {
     report(&created, true);
     if let Some(name) = &args.name {
         ensure!(
-            created.partial_log_end.is_none(),
+            created.lagging_store_end_phy_offset.is_none(),
             "there is no backup {name}: the broker is still copying its log, or is a new one with the directory of another"
         );
         source.name(&to, name, "", None).await?;
@@ -316,7 +317,7 @@ impl BackupListEntry {
 
 /// Prints a line for a new backup, and with `always` also if nothing has changed.
 fn report(created: &BackupCreateOutcome, always: bool) {
-    if let Some(missed) = &created.missed_range {
+    if let Some(missed) = &created.expired_unsaved_phy_offsets {
         eprintln!(
             "warning: the broker deleted {} of its log before they were saved; make backups more often than it deletes \
              files (fileReservedTime)",

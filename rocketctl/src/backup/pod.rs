@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RESTORED_EXTENSION: &str = "restored";
 
 #[derive(Args, Debug)]
-pub(crate) struct RestorePodArgs {
+pub(crate) struct RestorePodFromBackupArgs {
     /// The directory with a directory for each pod of the old cluster
     #[arg(long, value_name = "URL")]
     from: String,
@@ -64,7 +64,7 @@ pub(crate) struct RestorePodArgs {
     members: Vec<String>,
 }
 
-impl RestorePodArgs {
+impl RestorePodFromBackupArgs {
     /// The numbers in a file of the operator's ConfigMap; none if there is no such file.
     fn numbers(&self, key: &str) -> Result<Vec<i32>> {
         let file = self.unless.as_ref().map(|file| file.with_file_name(key));
@@ -78,7 +78,7 @@ impl RestorePodArgs {
     }
 
     /// Asks the other members of a group once.
-    async fn other_members(&self, namespace: &str, group: i32) -> Result<PeerDataPresence> {
+    async fn other_members(&self, namespace: &str, group: i32) -> Result<PeerReplicaDataPresence> {
         let sizes = self.numbers(MEMBERS_KEY)?;
         let size = sizes.get(usize::try_from(group)?);
         let size =
@@ -91,9 +91,9 @@ impl RestorePodArgs {
                 let given = self.members.get(index).cloned();
                 let agent = given.unwrap_or_else(|| format!("{host}:{BACKUP_PORT}"));
                 match backup_agent::has_data(&agent, namespace, &pod).await {
-                    Ok(true) => PeerDataPresence::Present(pod),
-                    Ok(false) => PeerDataPresence::Absent,
-                    Err(error) => PeerDataPresence::Unknown(format!(
+                    Ok(true) => PeerReplicaDataPresence::Present(pod),
+                    Ok(false) => PeerReplicaDataPresence::Absent,
+                    Err(error) => PeerReplicaDataPresence::Unknown(format!(
                         "{pod} may have newer messages than the backup, but {error}"
                     )),
                 }
@@ -102,13 +102,13 @@ impl RestorePodArgs {
             .await
             .into_iter()
             .max()
-            .unwrap_or(PeerDataPresence::Absent))
+            .unwrap_or(PeerReplicaDataPresence::Absent))
     }
 }
 
 /// What the other members of a group have. A later variant outweighs an earlier one.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum PeerDataPresence {
+enum PeerReplicaDataPresence {
     Absent,
     /// With the reason.
     Unknown(String),
@@ -121,7 +121,7 @@ enum PeerDataPresence {
 ///
 /// With `--when-empty`, only the first member of a dledger group is restored, too. So the others
 /// always run and can be asked, and only one member decides.
-pub(super) async fn restore(args: &RestorePodArgs) -> Result<()> {
+pub(super) async fn restore(args: &RestorePodFromBackupArgs) -> Result<()> {
     if backup::has_store(&args.to)? {
         say!("{} has a store already", args.to.display());
         return Ok(());
@@ -143,9 +143,9 @@ pub(super) async fn restore(args: &RestorePodArgs) -> Result<()> {
         // The members come first, so that a group with data does not depend on the object store.
         let others = match &args.when_empty {
             Some(namespace) => args.other_members(namespace, group).await?,
-            None => PeerDataPresence::Absent,
+            None => PeerReplicaDataPresence::Absent,
         };
-        if let PeerDataPresence::Present(pod) = &others {
+        if let PeerReplicaDataPresence::Present(pod) = &others {
             say!("{pod} has data, so nothing is restored");
             return Ok(());
         }
@@ -160,10 +160,10 @@ pub(super) async fn restore(args: &RestorePodArgs) -> Result<()> {
                 );
                 return Ok(());
             }
-            (_, PeerDataPresence::Unknown(why)) if asked.elapsed() > MEMBERS_TIMEOUT => {
+            (_, PeerReplicaDataPresence::Unknown(why)) if asked.elapsed() > MEMBERS_TIMEOUT => {
                 bail!("nothing is restored until all members of the group run: {why}")
             }
-            (_, PeerDataPresence::Unknown(_)) => tokio::time::sleep(POLL_INTERVAL).await,
+            (_, PeerReplicaDataPresence::Unknown(_)) => tokio::time::sleep(POLL_INTERVAL).await,
             (Some(from), _) => break from.clone(),
         }
     };
@@ -175,7 +175,7 @@ pub(super) async fn restore(args: &RestorePodArgs) -> Result<()> {
     let restored = backup::restore(&from, &args.to, point, member.as_deref()).await?;
     say!(
         "restored {}, with the topics, consumer groups and consumer offsets of {}",
-        size(restored.bytes),
+        size(restored.restored_bytes),
         time(restored.metadata_time_ms)
     );
     Ok(())
@@ -185,7 +185,7 @@ pub(super) async fn restore(args: &RestorePodArgs) -> Result<()> {
 /// of all groups can be restored and the cluster has a group for each. Otherwise the user would
 /// have to delete what some groups have, or would miss messages without noticing.
 async fn choose_backup(
-    args: &RestorePodArgs,
+    args: &RestorePodFromBackupArgs,
     group: i32,
     point: &RestorePoint,
     has_begun: bool,
@@ -194,7 +194,9 @@ async fn choose_backup(
     let saved = match group_backups(&directories, &args.cluster) {
         Ok(saved) => saved,
         Err(_) if args.when_empty.is_some() => return Ok(None),
-        Err(ClusterNotInBackups { clusters }) => bail!(
+        Err(NoBackupsForClusterError {
+            clusters_with_backups: clusters,
+        }) => bail!(
             "{} contains no backup of a cluster {}; it has those of {}",
             args.from,
             args.cluster,
@@ -289,16 +291,16 @@ fn broker(pod: &str) -> Option<(i32, i32)> {
 }
 
 #[derive(Debug)]
-struct ClusterNotInBackups {
+struct NoBackupsForClusterError {
     /// The clusters that do have backups.
-    clusters: Vec<String>,
+    clusters_with_backups: Vec<String>,
 }
 
 /// Finds the backups of the brokers of each group, by the names of their pods.
 fn group_backups<T: Clone>(
     directories: &BTreeMap<String, T>,
     cluster: &str,
-) -> Result<BTreeMap<i32, Vec<T>>, ClusterNotInBackups> {
+) -> Result<BTreeMap<i32, Vec<T>>, NoBackupsForClusterError> {
     let mut clusters = BTreeSet::new();
     let mut groups = BTreeMap::<i32, Vec<T>>::new();
     for (pod, directory) in directories {
@@ -316,7 +318,9 @@ fn group_backups<T: Clone>(
     }
     if groups.is_empty() {
         let clusters = clusters.into_iter().map(str::to_owned).collect();
-        return Err(ClusterNotInBackups { clusters });
+        return Err(NoBackupsForClusterError {
+            clusters_with_backups: clusters,
+        });
     }
     Ok(groups)
 }
@@ -342,7 +346,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         let groups = at("groups");
-        let pod = |of: &str, pod: &str, dledger: bool| RestorePodArgs {
+        let pod = |of: &str, pod: &str, dledger: bool| RestorePodFromBackupArgs {
             from: at("saved").display().to_string(),
             cluster: of.to_owned(),
             pod: pod.to_owned(),
@@ -406,8 +410,11 @@ mod tests {
         assert_eq!(of("shop", 10).unwrap(), ["shop-broker-10-0"]);
         assert_eq!(of("a-broker-0", 1).unwrap(), ["a-broker-0-broker-1-0"]);
         assert!(of("shop", 1).unwrap().is_empty());
-        assert_eq!(of("demo", 0).unwrap_err().clusters, ["a-broker-0", "shop"]);
+        assert_eq!(
+            of("demo", 0).unwrap_err().clusters_with_backups,
+            ["a-broker-0", "shop"]
+        );
         let error = group_backups::<()>(&BTreeMap::new(), "a").unwrap_err();
-        assert!(error.clusters.is_empty());
+        assert!(error.clusters_with_backups.is_empty());
     }
 }

@@ -8,8 +8,8 @@ use config::properties::Properties;
 use serde_json::{Map, Value, json};
 
 use super::{
-    ClusterToConvert, ConvertedCluster, MasterElectionMode, add, name_of, number, pod_settings,
-    storage,
+    ConvertedRocketClusterManifest, LegacyClusterToConvert, MasterElectionMode, add, name_of,
+    number, pod_settings, storage,
 };
 
 const EXTRA_ENV: &str = "kubeblocks.io/extra-env";
@@ -17,7 +17,7 @@ const EXTRA_ENV: &str = "kubeblocks.io/extra-env";
 const ADDON_KEYS: &str =
     "flushDiskType=SYNC_FLUSH\nautoCreateTopicEnable=false\nmaxMessageSize=5242880\n";
 
-pub(super) fn convert(objects: &[Value]) -> impl Iterator<Item = ConvertedCluster> {
+pub(super) fn convert(objects: &[Value]) -> impl Iterator<Item = ConvertedRocketClusterManifest> {
     objects.iter().filter_map(|object| {
         let version = object["apiVersion"].as_str()?;
         if object["kind"] != "Cluster" || !version.starts_with("apps.kubeblocks.io/") {
@@ -75,16 +75,20 @@ fn rendered_files<'a>(cluster: &Value, objects: &'a [Value]) -> Vec<&'a str> {
         .collect()
 }
 
-fn convert_cluster(cluster: &Value, sharding: &Value, objects: &[Value]) -> ConvertedCluster {
+fn convert_cluster(
+    cluster: &Value,
+    sharding: &Value,
+    objects: &[Value],
+) -> ConvertedRocketClusterManifest {
     let template = &sharding["template"];
     let files = rendered_files(cluster, objects);
-    let mut old = ClusterToConvert {
+    let mut old = LegacyClusterToConvert {
         name: name_of(cluster).to_owned(),
-        broker_groups: number(&sharding["shards"]).max(1),
-        slaves: (number(&template["replicas"]) - 1).max(0),
-        waits_for_slaves: Some(false),
+        broker_group_count: number(&sharding["shards"]).max(1),
+        slaves_per_broker_group: (number(&template["replicas"]) - 1).max(0),
+        is_sync_replication: Some(false),
         broker_confs: vec![files.first().copied().unwrap_or(ADDON_KEYS)],
-        ..ClusterToConvert::default()
+        ..LegacyClusterToConvert::default()
     };
     let extra = extra_env(cluster).unwrap_or_else(|error| {
         old.warnings.push(format!(
@@ -113,7 +117,7 @@ fn convert_cluster(cluster: &Value, sharding: &Value, objects: &[Value]) -> Conv
         )
     };
     let names: BTreeSet<String> = files.iter().filter_map(name).collect();
-    if i64::try_from(names.len()) == Ok(old.broker_groups) {
+    if i64::try_from(names.len()) == Ok(old.broker_group_count) {
         add(&mut new, "broker", "names", Some(json!(names)));
     } else {
         old.warnings.push("the ConfigMaps of the shards are not all in the files, so the brokers get new names, and changed keys may be missing: add them with another -f".to_owned());
@@ -177,7 +181,7 @@ mod tests {
 
     #[test]
     fn shards_become_groups_with_their_names_and_keys() {
-        let ConvertedCluster { cluster, warnings } = converted(CLUSTER);
+        let ConvertedRocketClusterManifest { cluster, warnings } = converted(CLUSTER);
         assert_eq!(
             cluster["spec"],
             json!({
@@ -206,7 +210,7 @@ mod tests {
             .replace("shardings", "shardingSpecs")
             .replace("clusterDef", "clusterDefinitionRef")
             .replace("ENABLE_ACL", "ENABLE_DLEDGER");
-        let ConvertedCluster { cluster, warnings } = converted(&text);
+        let ConvertedRocketClusterManifest { cluster, warnings } = converted(&text);
         assert_eq!(cluster["spec"]["mode"], "dledger");
         assert_eq!(
             cluster["spec"]["broker"]["config"]["flushDiskType"],

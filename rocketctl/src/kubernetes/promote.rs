@@ -12,7 +12,7 @@ use operator_core::build::{
     BROKER_PORT, LABEL_CLUSTER, LABEL_COMPONENT, NAME_SERVER_PORT, password_rotation_of, tls_of,
 };
 use operator_core::{names, security};
-use remoting::tls::PemBundle;
+use remoting::tls::ClientTlsPemBundle;
 use remoting::{ClientConfig, Credentials, RemotingClient, TlsContext};
 
 use super::Kubectl;
@@ -114,7 +114,7 @@ pub(super) fn client_config(kubectl: &Kubectl, cluster: &str, pod: &str) -> Resu
     if let Some(tls) = tls_of(&spec) {
         let keys = [security::CERTIFICATE, security::PRIVATE_KEY];
         let [certificate, key] = read_secret(kubectl, &tls.secret, keys)?;
-        config.tls = Some(TlsContext::from_pem(&PemBundle {
+        config.tls = Some(TlsContext::from_pem(&ClientTlsPemBundle {
             certificate,
             key,
             // Kubernetes has made sure which pod is at the other end.

@@ -20,7 +20,7 @@ use super::supervisor::{self, LocalClusterSupervisor, prepare};
 use crate::admin::cluster;
 use crate::admin::failover::summary;
 use crate::client::block_on;
-use crate::confirm::{ConfirmArgs, MessageLossKind};
+use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
 use crate::console::ConsoleServer;
 use crate::manifest::{self, ClusterManifest};
 use crate::output::{Colour, OutputFormat, TextTable, coloured, format_duration};
@@ -226,7 +226,9 @@ fn update(
         )
     })?;
     let is_same = |old: &ClusterManifest| {
-        old.resource == new.resource && old.metadata == new.metadata && old.secrets == new.secrets
+        old.resource == new.resource
+            && old.topics_groups_and_users == new.topics_groups_and_users
+            && old.secrets == new.secrets
     };
     if old.is_some_and(is_same) && state.phase == LocalClusterPhase::Running {
         say!(
@@ -377,7 +379,8 @@ pub(crate) fn down(root: &LocalClustersRootDir, args: &LocalClusterDownArgs) -> 
     let title = directory.title();
     if args.delete_data {
         let effect = format!("this deletes {title} with all its messages");
-        args.confirm.confirm(MessageLossKind::Deleted, &effect)?;
+        args.confirm
+            .confirm(MessageLossToConfirm::Deleted, &effect)?;
     }
     if directory.is_running() {
         let state = directory
@@ -430,7 +433,10 @@ pub(crate) fn status(root: &LocalClustersRootDir, args: &LocalClusterStatusArgs)
         directories = vec![select(directories, args.cluster.as_deref(), "known")?];
     }
     let found = block_on(async { Ok(join_all(directories.into_iter().map(load_status)).await) })?;
-    let json: Vec<serde_json::Value> = found.iter().map(LocalClusterStatus::to_json).collect();
+    let json: Vec<serde_json::Value> = found
+        .iter()
+        .map(LocalClusterStatusReport::to_json)
+        .collect();
     args.output.show(&json, || {
         if found.is_empty() {
             say!("no local cluster; start one with `rocketctl up -f FILE`");
@@ -449,16 +455,16 @@ pub(crate) fn status(root: &LocalClustersRootDir, args: &LocalClusterStatusArgs)
 }
 
 /// A cluster and its current state.
-struct LocalClusterStatus {
+struct LocalClusterStatusReport {
     directory: LocalClusterDir,
-    alive: bool,
+    is_running: bool,
     /// `None` if the cluster is not running.
     state: Option<LocalClusterState>,
     /// The roles of the brokers, by address.
-    roles: BTreeMap<String, ReplicaRoleInfo>,
+    role_by_broker_address: BTreeMap<String, ReplicaRoleInfo>,
 }
 
-async fn load_status(directory: LocalClusterDir) -> LocalClusterStatus {
+async fn load_status(directory: LocalClusterDir) -> LocalClusterStatusReport {
     let alive = directory.is_running();
     let state = directory.state().filter(|_| alive);
     let roles = match &state {
@@ -472,33 +478,33 @@ async fn load_status(directory: LocalClusterDir) -> LocalClusterStatus {
         }
         None => BTreeMap::new(),
     };
-    LocalClusterStatus {
+    LocalClusterStatusReport {
         directory,
-        alive,
+        is_running: alive,
         state,
-        roles,
+        role_by_broker_address: roles,
     }
 }
 
-impl LocalClusterStatus {
+impl LocalClusterStatusReport {
     /// The state as JSON: what the supervisor knows of the pods, with the reports of the brokers.
     fn to_json(&self) -> serde_json::Value {
         let mut state = serde_json::json!(self.state);
         for pod in state["pods"].as_array_mut().into_iter().flatten() {
             let standing = pod["address"]
                 .as_str()
-                .and_then(|address| self.roles.get(address));
+                .and_then(|address| self.role_by_broker_address.get(address));
             if let (Some(standing), Some(pod)) = (standing, pod.as_object_mut())
                 && let serde_json::Value::Object(more) = serde_json::json!(standing)
             {
                 pod.extend(more);
             }
         }
-        serde_json::json!({"namespace": self.directory.namespace, "name": self.directory.name, "running": self.alive, "data": self.directory.path, "state": state})
+        serde_json::json!({"namespace": self.directory.namespace, "name": self.directory.name, "running": self.is_running, "data": self.directory.path, "state": state})
     }
 }
 
-fn show_status(cluster: &LocalClusterStatus, state: &LocalClusterState) {
+fn show_status(cluster: &LocalClusterStatusReport, state: &LocalClusterState) {
     say!(
         "{}: {} ({}/{} ready), name server {}, data in {}",
         cluster.directory.title(),
@@ -520,7 +526,7 @@ fn show_status(cluster: &LocalClusterStatus, state: &LocalClusterState) {
         } else {
             format_duration(Duration::from_millis(u64::try_from(age).unwrap_or(0)))
         };
-        let standing = cluster.roles.get(&pod.address);
+        let standing = cluster.role_by_broker_address.get(&pod.address);
         table.row([
             pod.name.clone(),
             pod.address.clone(),
@@ -560,8 +566,8 @@ struct LocalPodProgressPrinter {
     /// The cluster runs in the background.
     detached: bool,
     last_printed: BTreeMap<String, LocalPodProgress>,
-    summarized_revision: u64,
-    scale_in: Option<String>,
+    last_summarized_revision: u64,
+    last_printed_scale_in_reason: Option<String>,
 }
 
 #[derive(Default)]
@@ -590,8 +596,8 @@ impl LocalPodProgressPrinter {
             silent,
             detached: false,
             last_printed: BTreeMap::new(),
-            summarized_revision: 0,
-            scale_in: None,
+            last_summarized_revision: 0,
+            last_printed_scale_in_reason: None,
         }
     }
 
@@ -599,7 +605,7 @@ impl LocalPodProgressPrinter {
     fn after(state: &LocalClusterState) -> Self {
         let mut progress = Self::new(Instant::now(), false);
         progress.detached = true;
-        progress.summarized_revision = state.revision;
+        progress.last_summarized_revision = state.revision;
         for pod in &state.pods {
             progress
                 .last_printed
@@ -658,19 +664,20 @@ impl LocalPodProgressPrinter {
                 (Some(pod.phase), pod.revision, pod.restarts);
         }
         if let Some(why) = &state.scale_in
-            && self.scale_in != state.scale_in
+            && self.last_printed_scale_in_reason != state.scale_in
         {
             tell!("{why}");
         }
-        self.scale_in.clone_from(&state.scale_in);
+        self.last_printed_scale_in_reason
+            .clone_from(&state.scale_in);
         if !state.problem.is_empty() {
             eprintln!("{}", state.problem);
         }
         if state.phase == LocalClusterPhase::Running
-            && self.summarized_revision != state.revision
+            && self.last_summarized_revision != state.revision
             && state.problem.is_empty()
         {
-            self.summarized_revision = state.revision;
+            self.last_summarized_revision = state.revision;
             self.print_summary(state);
         }
         // Without this, progress would appear late when the output goes to a pipe.

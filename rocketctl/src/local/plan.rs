@@ -20,9 +20,11 @@ use operator_core::build::{
 };
 use operator_core::validate::{PasswordRotation, ValidatedTlsSpec};
 
-pub(crate) use self::backup::LocalContainerSpec;
+pub(crate) use self::backup::LocalHelperContainerSpec;
 use crate::state::ConfiguredBrokerRole;
-use crate::state::network::{FIRST_BROKER, FIRST_NAME_SERVER, LocalPodAddresses, LoopbackNetwork};
+use crate::state::network::{
+    FIRST_BROKER, FIRST_NAME_SERVER, LocalClusterLoopbackNetwork, LocalPodAddresses,
+};
 use crate::state::secrets::{self, KubeSecretsByName};
 
 /// The default of Kubernetes.
@@ -38,12 +40,12 @@ const PEERS: &str = "dLegerPeers";
 
 /// The program that a pod runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ServerKind {
+pub(crate) enum LocalPodProgramKind {
     NameServer,
     Broker,
 }
 
-impl ServerKind {
+impl LocalPodProgramKind {
     pub(crate) fn command(self) -> &'static str {
         match self {
             Self::NameServer => "mqnamesrv",
@@ -56,7 +58,7 @@ impl ServerKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalPodSpec {
     pub(crate) name: String,
-    pub(crate) program: ServerKind,
+    pub(crate) program: LocalPodProgramKind,
     /// `None` for a name server.
     pub(crate) configured_role: Option<ConfiguredBrokerRole>,
     /// Hash of its file in the ConfigMap. The process reports that of the file with local paths.
@@ -69,7 +71,7 @@ pub(crate) struct LocalPodSpec {
     /// Address for clients.
     pub(crate) address: SocketAddr,
     /// Address of `/livez` and `/readyz`.
-    pub(crate) http: SocketAddr,
+    pub(crate) health_probe_address: SocketAddr,
     /// Address for gRPC clients.
     pub(crate) grpc: Option<SocketAddr>,
     pub(crate) termination_grace: Duration,
@@ -82,9 +84,9 @@ pub(crate) struct LocalPodSpec {
     /// As whom its broker signs its requests.
     pub(crate) signing_user: Option<PasswordRotation>,
     /// Runs to its end before the broker starts.
-    pub(crate) restore: Option<LocalContainerSpec>,
+    pub(crate) restore_init_container: Option<LocalHelperContainerSpec>,
     /// Runs beside the broker.
-    pub(crate) backup: Option<LocalContainerSpec>,
+    pub(crate) backup_sidecar: Option<LocalHelperContainerSpec>,
 }
 
 impl LocalPodSpec {
@@ -102,7 +104,7 @@ impl LocalPodSpec {
     fn static_part(&self) -> Self {
         let mut pod = self.clone();
         pod.dledger_peers.clear();
-        pod.restore = None;
+        pod.restore_init_container = None;
         pod.env.remove(&environment_name(PEERS));
         for text in pod.files.values_mut() {
             *text = text
@@ -128,8 +130,8 @@ struct LocalPodWithAddress<'a> {
     labels: BTreeMap<String, String>,
     stateful_set: &'a StatefulSet,
     ip: IpAddr,
-    network_slot: u8,
-    program: ServerKind,
+    loopback_address_index: u8,
+    program: LocalPodProgramKind,
 }
 
 /// Makes the plan and gives new pods an address. `directory` is the cluster's directory.
@@ -155,8 +157,8 @@ pub(crate) fn plan(
             .and_then(|m| m.labels.clone())
             .unwrap_or_default();
         let (program, first) = match labels.get(LABEL_COMPONENT).map(String::as_str) {
-            Some("namesrv") => (ServerKind::NameServer, FIRST_NAME_SERVER),
-            Some("broker") => (ServerKind::Broker, FIRST_BROKER),
+            Some("namesrv") => (LocalPodProgramKind::NameServer, FIRST_NAME_SERVER),
+            Some("broker") => (LocalPodProgramKind::Broker, FIRST_BROKER),
             other => bail!("StatefulSet {name}: no program is known for component {other:?}"),
         };
         for ordinal in 0..spec.replicas.unwrap_or(1) {
@@ -173,7 +175,7 @@ pub(crate) fn plan(
                 labels,
                 stateful_set,
                 ip: addresses.ip(network_slot),
-                network_slot,
+                loopback_address_index: network_slot,
                 program,
             });
         }
@@ -182,11 +184,17 @@ pub(crate) fn plan(
     let mut name_servers = Vec::new();
     for pod in placed
         .iter()
-        .filter(|p| p.program == ServerKind::NameServer)
+        .filter(|p| p.program == LocalPodProgramKind::NameServer)
     {
         name_servers.push(SocketAddr::new(
             pod.ip,
-            port_named(container(pod)?, "remoting", addresses, pod.network_slot)?.0,
+            port_named(
+                container(pod)?,
+                "remoting",
+                addresses,
+                pod.loopback_address_index,
+            )?
+            .0,
         ));
     }
     let pods = placed
@@ -289,7 +297,7 @@ fn local_address(
         .iter()
         .position(|p| p.container_port == port)
         .context("the pod has no such port")?;
-    let port = addresses.port(pod.network_slot, index, u16::try_from(port)?);
+    let port = addresses.port(pod.loopback_address_index, index, u16::try_from(port)?);
     Ok(SocketAddr::new(pod.ip, port))
 }
 
@@ -381,10 +389,10 @@ fn make_pod(
         container,
         probe_port(container),
         addresses,
-        pod.network_slot,
+        pod.loopback_address_index,
     )?;
-    let (remoting, _) = port_named(container, "remoting", addresses, pod.network_slot)?;
-    let grpc = port_named(container, "grpc", addresses, pod.network_slot)
+    let (remoting, _) = port_named(container, "remoting", addresses, pod.loopback_address_index)?;
+    let grpc = port_named(container, "grpc", addresses, pod.loopback_address_index)
         .ok()
         .map(|(port, _)| port);
     env.insert("ROCKETMQ_BIND_ADDRESS".to_owned(), pod.ip.to_string());
@@ -392,7 +400,7 @@ fn make_pod(
         "ROCKETMQ_HOSTS_FILE".to_owned(),
         directory.join("hosts").display().to_string(),
     );
-    if pod.program == ServerKind::Broker {
+    if pod.program == LocalPodProgramKind::Broker {
         env.insert(
             "ROCKETMQ_SHUTDOWN_DRAIN_MS".to_owned(),
             LOCAL_DRAIN_MS.to_owned(),
@@ -404,7 +412,10 @@ fn make_pod(
         Some(text) => members_of(text).with_context(peers)?,
         None => BTreeMap::new(),
     };
-    if matches!(addresses.network, LoopbackNetwork::Shared { .. }) {
+    if matches!(
+        addresses.network,
+        LocalClusterLoopbackNetwork::Shared { .. }
+    ) {
         // A host name cannot contain a port, so on a single address the lists contain addresses.
         env.insert("ROCKETMQ_LISTEN_PORT".to_owned(), remoting.to_string());
         env.insert("ROCKETMQ_HTTP_PORT".to_owned(), http.to_string());
@@ -418,10 +429,12 @@ fn make_pod(
             let list = list.context(CONTROLLER_ADDRESSES)?.join(";");
             env.insert(environment_name(CONTROLLER_ADDRESSES), list);
         }
-        if pod.program == ServerKind::Broker {
+        if pod.program == LocalPodProgramKind::Broker {
             // The VIP channel port is always two below the main port. Each pod's block of ports has
             // room for that.
-            if let Ok((port, _)) = port_named(container, "ha", addresses, pod.network_slot) {
+            if let Ok((port, _)) =
+                port_named(container, "ha", addresses, pod.loopback_address_index)
+            {
                 env.insert(environment_name("haListenPort"), port.to_string());
             }
             if let Some(port) = grpc {
@@ -454,9 +467,9 @@ fn make_pod(
         }
     }
     let configured_role = (config.as_ref())
-        .filter(|_| pod.program == ServerKind::Broker)
+        .filter(|_| pod.program == LocalPodProgramKind::Broker)
         .map(configured_role);
-    let containers = backup::LocalContainerPlanner {
+    let containers = backup::LocalHelperContainerPlanner {
         pod,
         all_pods,
         objects,
@@ -465,8 +478,8 @@ fn make_pod(
         directory,
     };
     Ok(LocalPodSpec {
-        restore: containers.plan(RESTORE)?,
-        backup: containers.plan(BACKUP)?,
+        restore_init_container: containers.plan(RESTORE)?,
+        backup_sidecar: containers.plan(BACKUP)?,
         name: pod.name.clone(),
         program: pod.program,
         configured_role,
@@ -479,7 +492,7 @@ fn make_pod(
         directories,
         log: directory.join("logs").join(format!("{}.log", pod.name)),
         address: SocketAddr::new(pod.ip, remoting),
-        http: SocketAddr::new(pod.ip, http),
+        health_probe_address: SocketAddr::new(pod.ip, http),
         grpc: grpc.map(|port| SocketAddr::new(pod.ip, port)),
         termination_grace: spec
             .termination_grace_period_seconds
@@ -701,7 +714,7 @@ mod tests {
     use super::*;
     use crate::manifest;
 
-    fn planned(spec: &str, network: LoopbackNetwork) -> LocalClusterPlan {
+    fn planned(spec: &str, network: LocalClusterLoopbackNetwork) -> LocalClusterPlan {
         let text = format!(
             "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {{name: demo, namespace: shop}}\nspec: {spec}\n"
         );
@@ -715,7 +728,7 @@ mod tests {
         .unwrap()
     }
 
-    const OWN: LoopbackNetwork = LoopbackNetwork::Own {
+    const OWN: LocalClusterLoopbackNetwork = LocalClusterLoopbackNetwork::Own {
         second: 9,
         third: 8,
     };
@@ -745,7 +758,7 @@ mod tests {
             broker.args,
             vec!["-c", "/x/demo/demo-broker-1-0/config/demo-broker-1-0.conf"]
         );
-        assert_eq!(broker.http.to_string(), "127.9.8.12:10913");
+        assert_eq!(broker.health_probe_address.to_string(), "127.9.8.12:10913");
         assert_eq!(broker.env["POD_NAME"], "demo-broker-1-0");
         assert_eq!(broker.env["ROCKETMQ_BIND_ADDRESS"], "127.9.8.12");
         assert!(!broker.env.contains_key("ROCKETMQ_LISTEN_PORT"));
@@ -800,7 +813,7 @@ mod tests {
     fn with_one_address_ports_differ_and_names_are_not_needed() {
         let plan = planned(
             "{mode: single-master}",
-            LoopbackNetwork::Shared { first_port: 20_000 },
+            LocalClusterLoopbackNetwork::Shared { first_port: 20_000 },
         );
         let [name_server, broker] = plan.pods.as_slice() else {
             panic!("{plan:?}")
@@ -817,7 +830,7 @@ mod tests {
 
     #[test]
     fn brokers_of_a_group_find_each_other_on_one_address() {
-        let shared = || LoopbackNetwork::Shared { first_port: 20_000 };
+        let shared = || LocalClusterLoopbackNetwork::Shared { first_port: 20_000 };
         let plan = planned("{mode: 2m-2s-async}", shared());
         let slave = plan.pods.iter().find(|p| p.name == "demo-broker-1-1");
         let slave = slave.unwrap();
@@ -845,7 +858,8 @@ mod tests {
 
     #[test]
     fn a_name_that_is_no_pod_of_the_cluster_is_told() {
-        let addresses = LocalPodAddresses::new(LoopbackNetwork::Shared { first_port: 20_000 });
+        let addresses =
+            LocalPodAddresses::new(LocalClusterLoopbackNetwork::Shared { first_port: 20_000 });
         for (wrong, why) in [
             ("n0-nobody:10911", "there is no such pod"),
             ("n0-nobody:x", "its port is not a number"),
@@ -903,7 +917,10 @@ mod tests {
         assert_eq!(before.pods[0], after.pods[0]);
         assert!(before.pods[0].needs_no_restart(&after.pods[0]));
         assert!(!before.pods[1].needs_no_restart(&after.pods[1]));
-        for network in [OWN, LoopbackNetwork::Shared { first_port: 20_000 }] {
+        for network in [
+            OWN,
+            LocalClusterLoopbackNetwork::Shared { first_port: 20_000 },
+        ] {
             let members = |count: i32| {
                 let spec = format!("{{mode: dledger, broker: {{replicasPerGroup: {count}}}}}");
                 let plan = planned(&spec, network);

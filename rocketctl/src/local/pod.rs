@@ -18,7 +18,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::plan::{LocalContainerSpec, LocalPodSpec};
+use super::plan::{LocalHelperContainerSpec, LocalPodSpec};
 use super::status_store::LocalClusterStateStore;
 use crate::state::{LocalPodPhase, SUPERVISED};
 
@@ -152,18 +152,18 @@ fn now_ms() -> i64 {
 
 /// Restores the store if the pod asks for that, and starts the server and its sidecar.
 async fn start(pod: &LocalPodSpec) -> Result<(Child, Option<Child>)> {
-    let run = |container: &LocalContainerSpec, log: &Path| {
+    let run = |container: &LocalHelperContainerSpec, log: &Path| {
         create(&container.directories, &container.files)?;
         spawn(&container.args, &container.env, log)
     };
     create(&pod.directories, &pod.files)?;
-    if let Some(restore) = &pod.restore {
+    if let Some(restore) = &pod.restore_init_container {
         let status = run(restore, &pod.log)?.wait().await?;
         ensure!(status.success(), "{}", describe(Ok(status), &pod.log));
     }
     let args = [&[pod.program.command().to_owned()], &pod.args[..]].concat();
     let server = spawn(&args, &pod.env, &pod.log)?;
-    let sidecar = (pod.backup.as_ref()).map(|backup| run(backup, &sidecar_log(pod)));
+    let sidecar = (pod.backup_sidecar.as_ref()).map(|backup| run(backup, &sidecar_log(pod)));
     Ok((server, sidecar.transpose()?))
 }
 
@@ -231,13 +231,13 @@ async fn monitor(
         let (mut live, mut ready, mut failures) = (false, false, 0);
         loop {
             if !live {
-                live = probe(pod.http, "/livez").await.is_ok();
+                live = probe(pod.health_probe_address, "/livez").await.is_ok();
                 if live {
                     status_store.update(&pod.name, |p| p.live = true);
                 }
             }
             if live {
-                match probe(pod.http, "/readyz").await {
+                match probe(pod.health_probe_address, "/readyz").await {
                     Ok(()) => {
                         failures = 0;
                         if !ready {

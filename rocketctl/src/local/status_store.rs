@@ -10,7 +10,7 @@ use crate::state::{LocalClusterDir, LocalClusterPhase, LocalClusterState, LocalP
 pub(crate) struct LocalClusterStateStore {
     directory: LocalClusterDir,
     state: Mutex<LocalClusterState>,
-    version: watch::Sender<u64>,
+    change_counter: watch::Sender<u64>,
 }
 
 impl LocalClusterStateStore {
@@ -33,12 +33,12 @@ impl LocalClusterStateStore {
         Ok(Self {
             directory,
             state: Mutex::new(state),
-            version: watch::Sender::new(0),
+            change_counter: watch::Sender::new(0),
         })
     }
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
-        self.version.subscribe()
+        self.change_counter.subscribe()
     }
 
     pub(crate) fn change(&self, change: impl FnOnce(&mut LocalClusterState)) {
@@ -52,7 +52,7 @@ impl LocalClusterStateStore {
             tracing::warn!("{e:#}");
         }
         drop(state);
-        self.version.send_modify(|v| *v += 1);
+        self.change_counter.send_modify(|v| *v += 1);
     }
 
     pub(crate) fn update(&self, pod: &str, change: impl FnOnce(&mut LocalPodState)) {
@@ -68,7 +68,7 @@ impl LocalClusterStateStore {
     }
 
     async fn wait_until(&self, mut done: impl FnMut(&LocalClusterState) -> bool) {
-        let mut version = self.version.subscribe();
+        let mut version = self.change_counter.subscribe();
         while !done(&self.state.lock()) {
             // The sender belongs to `self`, so this cannot fail.
             let _ = version.changed().await;

@@ -16,14 +16,14 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::plan::{self, LocalPodSpec, ServerKind};
+use super::plan::{self, LocalPodProgramKind, LocalPodSpec};
 use super::pod::{DesiredLocalPodState, supervise};
 use super::status_store::LocalClusterStateStore;
 use crate::manifest::{self, ClusterManifest};
 use crate::state::network::{self, LocalPodAddresses};
 use crate::state::{
     ConfiguredBrokerRole, LocalClusterDir, LocalClusterPhase, LocalClusterState,
-    LocalClustersRootDir, LocalPodPhase, LocalPodState, SupervisorLock, secrets,
+    LocalClustersRootDir, LocalPodPhase, LocalPodState, LocalSupervisorFileLock, secrets,
 };
 
 struct LocalPodHandle {
@@ -58,12 +58,12 @@ pub(crate) struct LocalClusterSupervisor {
     status_store: Arc<LocalClusterStateStore>,
     pods: BTreeMap<String, LocalPodHandle>,
     /// The last applied objects, as an API server would have them.
-    objects: DesiredKubeObjects,
+    applied_objects: DesiredKubeObjects,
     /// The pods that these objects ask for, name servers first.
-    desired: Vec<Arc<LocalPodSpec>>,
+    desired_pods: Vec<Arc<LocalPodSpec>>,
     /// The last applied resource, for the rules about changes.
     applied_resource: Option<Value>,
-    _lock: SupervisorLock,
+    _lock: LocalSupervisorFileLock,
 }
 
 /// Refuses a manifest whose last step could not be carried out, and changes nothing. The steps
@@ -75,7 +75,7 @@ pub(super) fn check(
 ) -> Result<()> {
     let (path, cluster) = (&directory.path, &manifest.cluster);
     let now = jiff::Timestamp::now().as_second();
-    let users = manifest.metadata.users();
+    let users = manifest.topics_groups_and_users.users();
     let secrets = secrets::prepare(path, cluster, &manifest.secrets, &users, now, false)?;
     plan::plan(&build(cluster), &secrets, &mut addresses.clone(), path).map(drop)
 }
@@ -112,12 +112,12 @@ pub(crate) fn prepare(
 }
 
 impl LocalClusterSupervisor {
-    pub(crate) fn new(directory: LocalClusterDir, lock: SupervisorLock) -> Result<Self> {
+    pub(crate) fn new(directory: LocalClusterDir, lock: LocalSupervisorFileLock) -> Result<Self> {
         Ok(Self {
             status_store: Arc::new(LocalClusterStateStore::new(directory.clone())?),
             directory,
-            objects: DesiredKubeObjects::default(),
-            desired: Vec::new(),
+            applied_objects: DesiredKubeObjects::default(),
+            desired_pods: Vec::new(),
             pods: BTreeMap::new(),
             applied_resource: None,
             _lock: lock,
@@ -213,7 +213,7 @@ impl LocalClusterSupervisor {
             });
             s.pods.sort_by_key(|p| {
                 (
-                    p.program != ServerKind::NameServer.command(),
+                    p.program != LocalPodProgramKind::NameServer.command(),
                     p.name.clone(),
                 )
             });
@@ -317,7 +317,7 @@ struct SignalListener {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
-    apply: Signal,
+    apply_manifest_sigusr1: Signal,
 }
 
 impl SignalListener {
@@ -327,7 +327,7 @@ impl SignalListener {
             terminate: of(SignalKind::terminate())?,
             interrupt: of(SignalKind::interrupt())?,
             hangup: of(SignalKind::hangup())?,
-            apply: of(SignalKind::user_defined1())?,
+            apply_manifest_sigusr1: of(SignalKind::user_defined1())?,
         })
     }
 
@@ -336,7 +336,7 @@ impl SignalListener {
             _ = self.terminate.recv() => SupervisorSignal::Stop,
             _ = self.interrupt.recv() => SupervisorSignal::Stop,
             _ = self.hangup.recv() => SupervisorSignal::Stop,
-            _ = self.apply.recv() => SupervisorSignal::Apply,
+            _ = self.apply_manifest_sigusr1.recv() => SupervisorSignal::Apply,
         }
     }
 }

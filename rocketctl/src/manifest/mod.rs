@@ -46,12 +46,12 @@ pub(crate) struct ClusterManifest {
     /// It runs in the process of `rocketctl up`, not in a pod.
     pub(crate) console: Option<ValidatedConsoleSpec>,
     /// Topics, consumer groups and users of the same file.
-    pub(crate) metadata: ManifestTopicsGroupsAndUsers,
+    pub(crate) topics_groups_and_users: ManifestTopicsGroupsAndUsers,
     /// Secrets of the same file.
     pub(crate) secrets: KubeSecretsByName,
     /// Problems of objects that name a cluster which is not in the file. On Kubernetes it may exist
     /// nevertheless.
-    foreign_objects: Vec<String>,
+    unknown_cluster_ref_problems: Vec<String>,
     /// Keys that the servers do not know.
     pub(crate) warnings: Vec<String>,
 }
@@ -60,10 +60,10 @@ impl ClusterManifest {
     /// Refuses objects of clusters that are not in the file. A local cluster that ignored them
     /// would delete their users.
     pub(crate) fn check_owners(&self, path: &Path) -> Result<()> {
-        if self.foreign_objects.is_empty() {
+        if self.unknown_cluster_ref_problems.is_empty() {
             Ok(())
         } else {
-            Err(validation_error(path, &self.foreign_objects))
+            Err(validation_error(path, &self.unknown_cluster_ref_problems))
         }
     }
 
@@ -247,8 +247,8 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
         warnings.push(format!("the user {user} is not created: {why}"));
     }
     Ok(ClusterManifest {
-        foreign_objects: metadata::foreign_objects(&cluster.name, &declared),
-        metadata: topics,
+        unknown_cluster_ref_problems: metadata::foreign_objects(&cluster.name, &declared),
+        topics_groups_and_users: topics,
         secrets,
         resource: value,
         cluster,
@@ -294,10 +294,10 @@ fn check_broker_config(
     cluster: &ValidatedClusterSpec,
     warnings: &mut Vec<String>,
 ) -> Result<(), ManifestProblems> {
-    use config::broker::{BrokerConfig, ConfigError, ConfigSource, KEYS, SetConfigKeyOutcome};
+    use config::broker::{BrokerConfig, ConfigError, ConfigValueOrigin, KEYS, SetConfigKeyOutcome};
     const PATH: &str = "spec.broker.config";
     let mut config = BrokerConfig::default();
-    let source = || ConfigSource::Flag(PATH);
+    let source = || ConfigValueOrigin::Flag(PATH);
     for (key, value) in &cluster.broker.config {
         match config.set(source(), key, value) {
             Ok(SetConfigKeyOutcome::Unknown) => {
@@ -597,7 +597,10 @@ mod tests {
             )
         };
         let none = parse(&with("{cluster: other}"), None).unwrap();
-        assert_eq!(none.metadata, ManifestTopicsGroupsAndUsers::default());
+        assert_eq!(
+            none.topics_groups_and_users,
+            ManifestTopicsGroupsAndUsers::default()
+        );
         assert_eq!(
             none.check_owners(Path::new("a.yaml"))
                 .unwrap_err()
@@ -605,7 +608,10 @@ mod tests {
             "a.yaml: RocketTopic orders: spec.cluster: there is no RocketCluster other in this file, only demo"
         );
         let one = parse(&with("{cluster: demo, queues: 4}"), None).unwrap();
-        assert_ne!(one.metadata, ManifestTopicsGroupsAndUsers::default());
+        assert_ne!(
+            one.topics_groups_and_users,
+            ManifestTopicsGroupsAndUsers::default()
+        );
         assert_eq!(
             problem(&with("{cluster: demo, queues: 0}")),
             "RocketTopic orders: spec.queues: must be at least 1, found 0"
@@ -628,7 +634,7 @@ mod tests {
         let secured = "{mode: single-master, security: {authentication: {}}}";
         let manifest = parse(&with("billing", secured), None).unwrap();
         assert_eq!(
-            manifest.metadata.users()["billing-rocketmq-user"],
+            manifest.topics_groups_and_users.users()["billing-rocketmq-user"],
             "billing"
         );
         assert!(manifest.requires_sign_in());

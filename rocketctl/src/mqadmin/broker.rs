@@ -173,12 +173,12 @@ async fn status(call: MqadminCommandContext) -> Result<()> {
     if let Some(address) = call.get("brokerAddr") {
         all.insert(
             address.to_owned(),
-            call.admin.broker_runtime_info(address).await?.raw,
+            call.admin.broker_runtime_info(address).await?.raw_table,
         );
     } else {
         for (master, slaves) in groups(&call, call.require("clusterName")).await? {
             for address in master.into_iter().chain(slaves) {
-                let stats = call.admin.broker_runtime_info(&address).await?.raw;
+                let stats = call.admin.broker_runtime_info(&address).await?.raw_table;
                 all.insert(address, stats);
             }
         }

@@ -173,7 +173,7 @@ async fn list(call: MqadminCommandContext) -> Result<()> {
                 ]);
                 continue;
             }
-            let stats = BrokerRuntimeStats(info.raw);
+            let stats = BrokerRuntimeStats(info.raw_table);
             let age_ms = info.earliest_message_timestamp.map_or(0, |at| now - at);
             listing.row([
                 json!(cluster),
@@ -187,7 +187,7 @@ async fn list(call: MqadminCommandContext) -> Result<()> {
                 json!(stats.text("pageCacheLockTimeMills", "")),
                 json!(format!("{:.2}", age_ms as f64 / 3_600_000.0)),
                 json!(format!("{:.4}", info.commit_log_disk_ratio.unwrap_or(0.0))),
-                json!(info.active == Some(true)),
+                json!(info.is_acting_as_master == Some(true)),
             ]);
         }
         call.show(&listing)?;

@@ -251,7 +251,7 @@ async fn metrics(call: MqadminCommandContext) -> Result<()> {
                 format!("{language}%{}", version_name(member.version))
             }));
         }
-        let shown = |key: &str| stats.raw.get(key).cloned();
+        let shown = |key: &str| stats.raw_table.get(key).cloned();
         let value = json!({
             "runtimeEnv": {"totalMemKBytes": shown("totalMemKBytes")},
             "runtimeQuota": {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use admin::{
-    MessageExt, MessageKeyKind, MessageQuery, read_queues, route_brokers, select_broker_addr,
+    MessageExt, MessageKeyKind, MessageKeyQuery, read_queues, route_brokers, select_broker_addr,
     track_type,
 };
 use anyhow::{Context, Result, bail};
@@ -240,8 +240,8 @@ async fn track(
 /// The optional lines when a message is printed.
 struct MessagePrintOptions {
     /// `queryMsgByUniqueKey` does not print the offset id.
-    offset_id: bool,
-    body: bool,
+    prints_offset_msg_id: bool,
+    prints_body: bool,
 }
 
 async fn show(
@@ -290,14 +290,14 @@ impl MessagePrintOptions {
             ("System Flag:", m.sys_flag.to_string()),
             ("Properties:", java::map(&m.properties)),
         ];
-        for (name, value) in rows.iter().skip(usize::from(!self.offset_id)) {
+        for (name, value) in rows.iter().skip(usize::from(!self.prints_offset_msg_id)) {
             say!("{name:<20} {value}");
         }
         match body_file(m) {
             Ok(path) => say!("{:<20} {path}", "Message Body Path:"),
             Err(error) => eprintln!("mqadmin: {error:#}"),
         }
-        if self.body {
+        if self.prints_body {
             say!("{:<20} {}", "Message Body:", shown_body(m, usize::MAX));
         }
         say!("\n");
@@ -388,8 +388,8 @@ async fn by_id(call: MqadminCommandContext) -> Result<()> {
         return Ok(());
     }
     let details = MessagePrintOptions {
-        offset_id: true,
-        body,
+        prints_offset_msg_id: true,
+        prints_body: body,
     };
     show(&call, &route, &found, details).await
 }
@@ -470,12 +470,15 @@ async fn by_key(call: MqadminCommandContext) -> Result<()> {
         other => bail!("--keyType is K for a key or T for a tag, not {other}"),
     };
     let (begin, end) = (call.time("beginTimestamp")?, call.time("endTimestamp")?);
-    let query = MessageQuery {
+    let query = MessageKeyQuery {
         store_time_range_ms: (begin.unwrap_or(0), end.unwrap_or(i64::MAX)),
-        last_key: call.get("lastKey"),
-        ..MessageQuery::new(topic, kind, key, call.number("maxNum")?.unwrap_or(64))
+        previous_page_last_key: call.get("lastKey"),
+        ..MessageKeyQuery::new(topic, kind, key, call.number("maxNum")?.unwrap_or(64))
     };
-    let is_paged = call.get("keyType").or(query.last_key).is_some();
+    let is_paged = call
+        .get("keyType")
+        .or(query.previous_page_last_key)
+        .is_some();
     let mut found = Vec::new();
     if is_paged {
         for address in route_brokers(&route).values() {
@@ -523,7 +526,7 @@ async fn by_unique_key(call: MqadminCommandContext) -> Result<()> {
         .admin
         .query_topic(
             &route,
-            &MessageQuery::new(topic, MessageKeyKind::UniqueKey, id, MAX_MESSAGES_PER_ID),
+            &MessageKeyQuery::new(topic, MessageKeyKind::UniqueKey, id, MAX_MESSAGES_PER_ID),
         )
         .await?;
     if found.is_empty() {
@@ -536,8 +539,8 @@ async fn by_unique_key(call: MqadminCommandContext) -> Result<()> {
         return consume_directly(&call, &route, &found[..1], group, client).await;
     }
     let details = MessagePrintOptions {
-        offset_id: false,
-        body: false,
+        prints_offset_msg_id: false,
+        prints_body: false,
     };
     show(&call, &route, &found, details).await
 }
@@ -557,8 +560,8 @@ async fn by_offset(call: MqadminCommandContext) -> Result<()> {
         bail!("queue {queue_id} of {topic} on {name} has no message at offset {offset}");
     }
     let details = MessagePrintOptions {
-        offset_id: true,
-        body: wants_body(&call)?,
+        prints_offset_msg_id: true,
+        prints_body: wants_body(&call)?,
     };
     show(&call, &route, &found, details).await
 }
@@ -613,7 +616,7 @@ async fn trace(call: MqadminCommandContext) -> Result<()> {
         .admin
         .query_topic(
             &route,
-            &MessageQuery::new(
+            &MessageKeyQuery::new(
                 topic,
                 MessageKeyKind::Key,
                 id,
@@ -678,9 +681,9 @@ async fn trace(call: MqadminCommandContext) -> Result<()> {
 /// The part of a queue that a command reads: all of it, or the messages between two times.
 struct QueueReadRange {
     queue: MessageQueue,
-    address: String,
-    offset: i64,
-    end: i64,
+    broker_address: String,
+    start_offset: i64,
+    end_offset: i64,
 }
 
 impl QueueReadRange {
@@ -711,9 +714,9 @@ impl QueueReadRange {
         };
         Ok(Self {
             queue,
-            address,
-            offset,
-            end,
+            broker_address: address,
+            start_offset: offset,
+            end_offset: end,
         })
     }
 
@@ -727,10 +730,16 @@ impl QueueReadRange {
         } = &self.queue;
         let (found, header) = call
             .admin
-            .pull(&self.address, topic, *queue_id, self.offset, most)
+            .pull(
+                &self.broker_address,
+                topic,
+                *queue_id,
+                self.start_offset,
+                most,
+            )
             .await?;
-        let status = status(&found, self.offset, &header);
-        self.offset = header.next_begin_offset;
+        let status = status(&found, self.start_offset, &header);
+        self.start_offset = header.next_begin_offset;
         Ok((found, status))
     }
 }
@@ -786,11 +795,11 @@ async fn print(call: MqadminCommandContext) -> Result<()> {
         if table {
             say!(
                 "minOffset={}, maxOffset={}, {name}",
-                range.offset,
-                range.end
+                range.start_offset,
+                range.end_offset
             );
         }
-        while range.offset < range.end {
+        while range.start_offset < range.end_offset {
             let (mut found, status) = range.pull(&call, BATCH).await?;
             found.retain(|message| matches_tags(call.get("subExpression"), message));
             if !table {
@@ -806,7 +815,10 @@ async fn print(call: MqadminCommandContext) -> Result<()> {
                 } else {
                     "print msg finished"
                 };
-                say!("{name} {what}. status={status}, offset={}", range.offset);
+                say!(
+                    "{name} {what}. status={status}, offset={}",
+                    range.start_offset
+                );
             }
             if table {
                 found
@@ -838,7 +850,7 @@ async fn print_queue(call: MqadminCommandContext) -> Result<()> {
     let mut range = QueueReadRange::new(&call, queue, address).await?;
     let mut all = Vec::new();
     let mut tags: BTreeMap<String, u64> = BTreeMap::new();
-    while range.offset < range.end {
+    while range.start_offset < range.end_offset {
         let (mut found, status) = range.pull(&call, BATCH).await?;
         if status != "FOUND" {
             break;
@@ -900,13 +912,13 @@ async fn consume(call: MqadminCommandContext) -> Result<()> {
         let mut range = QueueReadRange::new(&call, queue, address).await?;
         let queue = java::queue(&range.queue);
         if let Some(offset) = offset {
-            if offset > range.end {
+            if offset > range.end_offset {
                 say!("{queue} no matched msg, offset={offset}");
                 return Ok(());
             }
-            range.offset = range.offset.max(offset);
+            range.start_offset = range.start_offset.max(offset);
         }
-        if range.end - range.offset > left {
+        if range.end_offset - range.start_offset > left {
             match queue_id {
                 Some(_) => say!("The oldler {left} message will be provided"),
                 None => say!(
@@ -914,10 +926,10 @@ async fn consume(call: MqadminCommandContext) -> Result<()> {
                     range.queue.queue_id
                 ),
             }
-            range.end = range.offset + left - 1;
+            range.end_offset = range.start_offset + left - 1;
         }
-        while range.offset <= range.end {
-            let most = i32::try_from(range.end - range.offset + 1)
+        while range.start_offset <= range.end_offset {
+            let most = i32::try_from(range.end_offset - range.start_offset + 1)
                 .unwrap_or(BATCH)
                 .min(BATCH);
             let (found, status) = range.pull(&call, most).await?;
@@ -931,12 +943,12 @@ async fn consume(call: MqadminCommandContext) -> Result<()> {
                 }
                 "NO_MATCHED_MSG" => say!(
                     "{queue} no matched msg. status={status}, offset={}",
-                    range.offset
+                    range.start_offset
                 ),
                 _ => {
                     say!(
                         "{queue} print msg finished. status={status}, offset={}",
-                        range.offset
+                        range.start_offset
                     );
                     break;
                 }

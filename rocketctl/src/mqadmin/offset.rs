@@ -123,20 +123,23 @@ async fn reset(
     {
         queues.extend(outcome?);
     }
-    let by_broker = queues.is_empty() || queues.iter().any(|reset| reset.offline_reset.is_none());
+    let by_broker = queues.is_empty()
+        || queues
+            .iter()
+            .any(|reset| reset.offline_old_and_target_offsets.is_none());
     let mut listing = MqadminTable::new(if by_broker { &BROKER_RESET } else { written });
     for reset in queues {
         let (name, id) = (json!(reset.queue.broker_name), json!(reset.queue.queue_id));
-        match reset.offline_reset.filter(|_| !by_broker) {
+        match reset.offline_old_and_target_offsets.filter(|_| !by_broker) {
             Some((before, wanted)) => listing.row([
                 name,
                 id,
                 json!(before.broker_offset),
                 json!(before.consumer_offset),
                 json!(wanted),
-                json!(reset.offset),
+                json!(reset.new_consumer_offset),
             ]),
-            None => listing.row([name, id, json!(reset.offset)]),
+            None => listing.row([name, id, json!(reset.new_consumer_offset)]),
         }
     }
     Ok((listing, by_broker))

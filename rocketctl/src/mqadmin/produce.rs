@@ -63,8 +63,8 @@ pub(super) fn filled(size: usize) -> Vec<u8> {
 pub(super) struct MqadminProducer {
     admin: AdminClient,
     producer_group: &'static str,
-    queues: BTreeMap<String, Vec<(MessageQueue, String)>>,
-    sent: u64,
+    queues_by_topic: BTreeMap<String, Vec<(MessageQueue, String)>>,
+    sent_count: u64,
 }
 
 impl MqadminProducer {
@@ -72,8 +72,8 @@ impl MqadminProducer {
         Self {
             admin,
             producer_group,
-            queues: BTreeMap::new(),
-            sent: 0,
+            queues_by_topic: BTreeMap::new(),
+            sent_count: 0,
         }
     }
 
@@ -82,12 +82,12 @@ impl MqadminProducer {
         topic: &str,
         body: &[u8],
     ) -> Result<(MessageQueue, String, SendResult)> {
-        if !self.queues.contains_key(topic) {
+        if !self.queues_by_topic.contains_key(topic) {
             let queues = writable_queues(&self.admin, topic).await?;
-            self.queues.insert(topic.to_owned(), queues);
+            self.queues_by_topic.insert(topic.to_owned(), queues);
         }
-        let queues = &self.queues[topic];
-        let turn = usize::try_from(self.sent).unwrap_or(0) % queues.len();
+        let queues = &self.queues_by_topic[topic];
+        let turn = usize::try_from(self.sent_count).unwrap_or(0) % queues.len();
         let (queue, address) = queues[turn].clone();
         let (id, sent) = self.send_to(&queue, &address, &[], body).await?;
         Ok((queue, id, sent))
@@ -99,7 +99,7 @@ impl MqadminProducer {
         message: &MessageExt,
     ) -> Result<(MessageQueue, String, SendResult)> {
         let queues = writable_queues(&self.admin, &message.topic).await?;
-        let turn = usize::try_from(self.sent).unwrap_or(0) % queues.len();
+        let turn = usize::try_from(self.sent_count).unwrap_or(0) % queues.len();
         let (queue, address) = &queues[turn];
         let mut properties = Vec::new();
         for (name, value) in &message.properties {
@@ -114,7 +114,7 @@ impl MqadminProducer {
             &message.body,
         )
         .await?;
-        self.sent += 1;
+        self.sent_count += 1;
         let id = message
             .properties
             .get("UNIQ_KEY")
@@ -130,8 +130,8 @@ impl MqadminProducer {
         named: &[(&str, Option<&str>)],
         body: &[u8],
     ) -> Result<(String, SendResult)> {
-        let id = unique_id(self.sent);
-        self.sent += 1;
+        let id = unique_id(self.sent_count);
+        self.sent_count += 1;
         let mut properties = Vec::new();
         for (name, value) in named.iter().filter_map(|(n, v)| Some((n, (*v)?))) {
             push_property(&mut properties, name, value.as_bytes());

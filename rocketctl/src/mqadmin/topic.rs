@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use admin::{OrderConfUpdate, read_queues, select_broker_addr};
+use admin::{OrderConfUpdateMode, read_queues, select_broker_addr};
 use anyhow::{Context, Result, bail};
 use protocol::body::{
     CreateTopicListRequestBody, MessageQueue, PERM_READ, PERM_WRITE, TopicConfig, TopicRouteData,
@@ -150,8 +150,8 @@ async fn update(call: MqadminCommandContext) -> Result<()> {
     let attributes = call.get("attributes");
     let broker = call.get("brokerAddr");
     let (update, scope) = match broker {
-        Some(_) => (OrderConfUpdate::Merge, "broker"),
-        None => (OrderConfUpdate::Replace, "cluster"),
+        Some(_) => (OrderConfUpdateMode::Merge, "broker"),
+        None => (OrderConfUpdateMode::Replace, "cluster"),
     };
     let order_conf = call
         .admin

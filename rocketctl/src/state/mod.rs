@@ -19,7 +19,7 @@ use operator_core::validate::{BrokerGroupCloseReason, FailoverSettings, Migratio
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use self::network::{LocalPodAddresses, LoopbackNetwork};
+use self::network::{LocalClusterLoopbackNetwork, LocalPodAddresses};
 use self::secrets::LocalClusterCredentials;
 
 /// This variable is set for every pod's process. The process then ends with its supervisor, and
@@ -85,7 +85,7 @@ impl LocalClustersRootDir {
     }
 
     /// The networks of all clusters, running or not.
-    pub(crate) fn networks(&self) -> BTreeSet<LoopbackNetwork> {
+    pub(crate) fn networks(&self) -> BTreeSet<LocalClusterLoopbackNetwork> {
         self.clusters()
             .iter()
             .filter_map(|c| c.addresses().ok().flatten())
@@ -102,7 +102,7 @@ pub(crate) struct LocalClusterDir {
 }
 
 /// The supervisor of a cluster holds this lock.
-pub(crate) struct SupervisorLock(
+pub(crate) struct LocalSupervisorFileLock(
     #[expect(dead_code, reason = "the lock lasts as long as the file is open")] File,
 );
 
@@ -125,7 +125,7 @@ impl LocalClusterDir {
     }
 
     /// Takes the lock; `None` if another process has it.
-    pub(crate) fn lock(&self) -> Result<Option<SupervisorLock>> {
+    pub(crate) fn lock(&self) -> Result<Option<LocalSupervisorFileLock>> {
         let path = self.path.join("lock");
         let file = File::options()
             .create(true)
@@ -134,7 +134,7 @@ impl LocalClusterDir {
             .open(&path)
             .with_context(|| format!("cannot open {}", path.display()))?;
         match file.try_lock() {
-            Ok(()) => Ok(Some(SupervisorLock(file))),
+            Ok(()) => Ok(Some(LocalSupervisorFileLock(file))),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(e)) => {
                 Err(e).with_context(|| format!("cannot lock {}", path.display()))

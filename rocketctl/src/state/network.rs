@@ -25,7 +25,7 @@ const PORTS_PER_POD: u16 = 10;
 /// The network of a cluster. It is stored on disk, because message ids contain addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
-pub(crate) enum LoopbackNetwork {
+pub(crate) enum LocalClusterLoopbackNetwork {
     /// 127.second.third.0/24.
     Own { second: u8, third: u8 },
     /// 127.0.0.1 with ports from this one on.
@@ -36,13 +36,13 @@ pub(crate) enum LoopbackNetwork {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LocalPodAddresses {
-    pub(crate) network: LoopbackNetwork,
+    pub(crate) network: LocalClusterLoopbackNetwork,
     #[serde(rename = "places")]
     pub(crate) network_slots: BTreeMap<String, u8>,
 }
 
 impl LocalPodAddresses {
-    pub(crate) fn new(network: LoopbackNetwork) -> Self {
+    pub(crate) fn new(network: LocalClusterLoopbackNetwork) -> Self {
         Self {
             network,
             network_slots: BTreeMap::new(),
@@ -55,8 +55,8 @@ impl LocalPodAddresses {
             return Ok(*place);
         }
         let last = match self.network {
-            LoopbackNetwork::Own { .. } => LAST_HOST,
-            LoopbackNetwork::Shared { .. } => (PORTS_PER_CLUSTER / PORTS_PER_POD) as u8,
+            LocalClusterLoopbackNetwork::Own { .. } => LAST_HOST,
+            LocalClusterLoopbackNetwork::Shared { .. } => (PORTS_PER_CLUSTER / PORTS_PER_POD) as u8,
         };
         let taken: BTreeSet<u8> = self.network_slots.values().copied().collect();
         let Some(free) = (first..=last).find(|place| !taken.contains(place)) else {
@@ -68,18 +68,18 @@ impl LocalPodAddresses {
 
     pub(crate) fn ip(&self, place: u8) -> IpAddr {
         match self.network {
-            LoopbackNetwork::Own { second, third } => {
+            LocalClusterLoopbackNetwork::Own { second, third } => {
                 Ipv4Addr::new(127, second, third, place).into()
             }
-            LoopbackNetwork::Shared { .. } => Ipv4Addr::LOCALHOST.into(),
+            LocalClusterLoopbackNetwork::Shared { .. } => Ipv4Addr::LOCALHOST.into(),
         }
     }
 
     /// The port on which a pod really listens, for the `index`th port of its container.
     pub(crate) fn port(&self, place: u8, index: usize, standard: u16) -> u16 {
         match self.network {
-            LoopbackNetwork::Own { .. } => standard,
-            LoopbackNetwork::Shared { first_port } => {
+            LocalClusterLoopbackNetwork::Own { .. } => standard,
+            LocalClusterLoopbackNetwork::Shared { first_port } => {
                 first_port
                     + u16::from(place - 1) * PORTS_PER_POD
                     + u16::try_from(index).unwrap_or(0)
@@ -97,17 +97,19 @@ pub(crate) fn has_loopback_range() -> bool {
 /// networks are tried in the same order.
 pub(crate) fn choose(
     seed: &str,
-    taken: &BTreeSet<LoopbackNetwork>,
+    taken: &BTreeSet<LocalClusterLoopbackNetwork>,
     many: bool,
     free: impl Fn(SocketAddr) -> bool,
-) -> Result<LoopbackNetwork> {
-    let clear = |network: &LoopbackNetwork| {
+) -> Result<LocalClusterLoopbackNetwork> {
+    let clear = |network: &LocalClusterLoopbackNetwork| {
         let probes: Vec<(u8, u16)> = match network {
-            LoopbackNetwork::Own { .. } => [(FIRST_NAME_SERVER, 9876), (FIRST_NAME_SERVER, 9877)]
-                .into_iter()
-                .chain(BROKER_PORTS.map(|port| (FIRST_BROKER, port)))
-                .collect(),
-            LoopbackNetwork::Shared { first_port } => vec![
+            LocalClusterLoopbackNetwork::Own { .. } => {
+                [(FIRST_NAME_SERVER, 9876), (FIRST_NAME_SERVER, 9877)]
+                    .into_iter()
+                    .chain(BROKER_PORTS.map(|port| (FIRST_BROKER, port)))
+                    .collect()
+            }
+            LocalClusterLoopbackNetwork::Shared { first_port } => vec![
                 (FIRST_NAME_SERVER, *first_port),
                 (FIRST_NAME_SERVER, first_port + 100),
             ],
@@ -127,7 +129,7 @@ pub(crate) fn choose(
         const NETWORKS: u32 = 254 * 256;
         let networks = (0..NETWORKS).map(|step| hash.wrapping_add(step) % NETWORKS);
         let own = networks
-            .map(|index| LoopbackNetwork::Own {
+            .map(|index| LocalClusterLoopbackNetwork::Own {
                 second: (1 + index / 256) as u8,
                 third: (index % 256) as u8,
             })
@@ -140,7 +142,7 @@ pub(crate) fn choose(
     }
     let blocks = (FIRST_PORT..u16::MAX - PORTS_PER_CLUSTER).step_by(usize::from(PORTS_PER_CLUSTER));
     match blocks
-        .map(|first_port| LoopbackNetwork::Shared { first_port })
+        .map(|first_port| LocalClusterLoopbackNetwork::Shared { first_port })
         .find(clear)
     {
         Some(network) => Ok(network),
@@ -165,7 +167,7 @@ mod tests {
         );
         let second = choose("default/demo", &BTreeSet::from([first]), true, |_| true).unwrap();
         assert_ne!(first, second);
-        let LoopbackNetwork::Own { second: octet, .. } = first else {
+        let LocalClusterLoopbackNetwork::Own { second: octet, .. } = first else {
             panic!("{first:?}")
         };
         assert!((1..=254).contains(&octet));
@@ -174,9 +176,12 @@ mod tests {
 
     #[test]
     fn a_single_address_is_shared_by_ports() {
-        let taken = BTreeSet::from([LoopbackNetwork::Shared { first_port: 20_000 }]);
+        let taken = BTreeSet::from([LocalClusterLoopbackNetwork::Shared { first_port: 20_000 }]);
         let network = choose("x", &taken, false, |a| a.port() != 21_000).unwrap();
-        assert_eq!(network, LoopbackNetwork::Shared { first_port: 22_000 });
+        assert_eq!(
+            network,
+            LocalClusterLoopbackNetwork::Shared { first_port: 22_000 }
+        );
         let addresses = LocalPodAddresses::new(network);
         assert_eq!(addresses.ip(3), IpAddr::from(Ipv4Addr::LOCALHOST));
         assert_eq!(addresses.port(1, 0, 9876), 22_000);
@@ -186,12 +191,15 @@ mod tests {
     #[test]
     fn a_standard_port_taken_at_every_address_leads_to_ports_of_our_own() {
         let network = choose("x", &BTreeSet::new(), true, |a| a.port() != 9876).unwrap();
-        assert_eq!(network, LoopbackNetwork::Shared { first_port: 20_000 });
+        assert_eq!(
+            network,
+            LocalClusterLoopbackNetwork::Shared { first_port: 20_000 }
+        );
     }
 
     #[test]
     fn a_pod_keeps_its_place() {
-        let mut addresses = LocalPodAddresses::new(LoopbackNetwork::Own {
+        let mut addresses = LocalPodAddresses::new(LocalClusterLoopbackNetwork::Own {
             second: 9,
             third: 8,
         });

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::Secret;
 use operator_core::names;
 use operator_core::security::{self, SecretData};
 use operator_core::validate::{SecuritySettings, ValidatedClusterSpec};
-use remoting::tls::PemBundle;
+use remoting::tls::ClientTlsPemBundle;
 use remoting::{ClientConfig, Credentials, TlsContext};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -61,7 +61,7 @@ pub(crate) fn parse_secret(object: Value) -> Result<(String, SecretData), ParseS
 struct LocalSecretStore<'a> {
     cluster_dir: &'a Path,
     from_manifest: &'a KubeSecretsByName,
-    all: KubeSecretsByName,
+    resolved_secrets: KubeSecretsByName,
     /// Otherwise nothing is written.
     writes_files: bool,
 }
@@ -125,7 +125,7 @@ impl LocalSecretStore<'_> {
         if self.writes_files {
             self.write(name, &data)?;
         }
-        self.all.insert(name.to_owned(), data.clone());
+        self.resolved_secrets.insert(name.to_owned(), data.clone());
         Ok(data)
     }
 
@@ -146,7 +146,7 @@ impl LocalSecretStore<'_> {
                 .as_ref()
                 .is_some_and(|tls| tls.extra_ca.is_none() && tls.checks)
             {
-                let pem = PemBundle {
+                let pem = ClientTlsPemBundle {
                     certificate: data[security::CERTIFICATE].clone(),
                     key: data[security::PRIVATE_KEY].clone(),
                     ca_certificate: data.get(security::CA_CERTIFICATE).cloned(),
@@ -201,7 +201,7 @@ impl LocalSecretStore<'_> {
                 self.certificate(cluster, secret, now)?;
             }
         }
-        Ok(self.all)
+        Ok(self.resolved_secrets)
     }
 }
 
@@ -230,7 +230,7 @@ pub(crate) fn prepare(
     let store = LocalSecretStore {
         cluster_dir: directory,
         from_manifest: given,
-        all: given.clone(),
+        resolved_secrets: given.clone(),
         writes_files: stores,
     };
     store.complete(cluster, users, now)
@@ -352,7 +352,7 @@ impl LocalClusterCredentials {
                     .map(|directory| Ok(read(directory, security::CA_CERTIFICATE)? + "\n"))
                     .collect::<Result<String>>()
             });
-            config.tls = Some(TlsContext::from_pem(&PemBundle {
+            config.tls = Some(TlsContext::from_pem(&ClientTlsPemBundle {
                 certificate: read(directory, security::CERTIFICATE)?,
                 key: read(directory, security::PRIVATE_KEY)?,
                 ca_certificate: trust.transpose()?,
@@ -436,7 +436,7 @@ mod tests {
         let store = LocalSecretStore {
             cluster_dir: directory.path(),
             from_manifest: &KubeSecretsByName::new(),
-            all: KubeSecretsByName::new(),
+            resolved_secrets: KubeSecretsByName::new(),
             writes_files: false,
         };
         assert!(store.read("mine").unwrap().is_none());

@@ -268,10 +268,10 @@ fn measured_receives(servers: &BenchCluster, acks_per_call: usize) -> Result<u64
             },
             grpc: Some(servers.grpc()),
             acks_per_call,
-            group: format!("bench-{}", round.replace(round.get() + 1)),
+            consumer_group: format!("bench-{}", round.replace(round.get() + 1)),
             ..BenchWorkload::sends(servers.broker, 4, 1)
         };
-        scenarios::make_group(servers, &load.group, &load.topic)?;
+        scenarios::make_group(servers, &load.consumer_group, &load.topic)?;
         messages_of(load, 3.0)
     })
 }

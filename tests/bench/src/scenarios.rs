@@ -102,7 +102,7 @@ pub(super) fn open(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         "open loop 5,000/s",
         [&original, &ours],
         &|servers| BenchWorkload {
-            rate: Some(5_000.0),
+            requests_per_second: Some(5_000.0),
             ..sends(servers, 4, 64)
         },
         &[
@@ -404,7 +404,7 @@ fn popping(
             },
             grpc: grpc(servers),
             topic: POPPED.into(),
-            group: group(),
+            consumer_group: group(),
             ..sends(servers, 4, 1)
         },
         measures,
@@ -445,7 +445,7 @@ pub(super) fn leases(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             acknowledge: false,
         },
         connections: 4,
-        window: 1,
+        in_flight_per_connection: 1,
         ..load
     };
     send_messages(&load, POPS)?;
@@ -914,7 +914,7 @@ pub(super) fn stall(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let rate = load::run(&BenchWorkload {
         warmup: Duration::from_secs(1),
         duration: Duration::from_secs_f64(bench.args.duration),
-        rate: Some(5_000.0),
+        requests_per_second: Some(5_000.0),
         ..sends(&ours, 16, 16)
     })?;
     ensure!(rate.failures == 0, "refused: {:?}", rate.first_failure);
@@ -939,7 +939,7 @@ pub(super) fn throttled(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>>
     let report = load::run(&BenchWorkload {
         warmup: Duration::from_secs(1),
         duration: Duration::from_secs_f64(bench.args.duration * 2.0),
-        rate: Some(5_000.0),
+        requests_per_second: Some(5_000.0),
         ..sends(&ours, 16, 16)
     })?;
     Ok(vec![

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use runtime::net::{BoundListener, TcpListener, TcpStream};
+use runtime::net::{TcpListener, TcpStream, UnregisteredTcpListener};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -87,7 +87,7 @@ impl Drop for FaultProxy {
 impl FaultProxy {
     /// Listens on a free port of `host` and forwards to `server`.
     pub async fn start(host: IpAddr, server: SocketAddr) -> io::Result<Self> {
-        let listener = BoundListener::bind(SocketAddr::new(host, 0))?.register()?;
+        let listener = UnregisteredTcpListener::bind(SocketAddr::new(host, 0))?.register()?;
         let address = listener.local_addr()?;
         let orders = watch::Sender::new(FaultConfig::default());
         let counters = Arc::new(ProxyCounters::default());

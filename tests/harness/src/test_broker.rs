@@ -42,7 +42,7 @@ pub async fn start_broker(config: BrokerConfig) -> Arc<Broker> {
 /// without limit, so its test decides what to wait for.
 async fn wait_until_master(broker: &Broker) {
     let node = &broker.state.node;
-    if node.settings.raw.broker_role == BrokerRole::AsyncMaster {
+    if node.settings.raw_config.broker_role == BrokerRole::AsyncMaster {
         eventually("the master serves", async || node.is_master()).await;
     }
 }

@@ -101,8 +101,8 @@ impl Disk for SimulatedDisk {
         let used =
             self.used_percent.load(Ordering::Relaxed) + log.map_or(0, Iterator::count) as u64;
         DiskUsage {
-            total: DISK_BYTES,
-            free: DISK_BYTES / 100 * 100u64.saturating_sub(used),
+            total_bytes: DISK_BYTES,
+            free_bytes: DISK_BYTES / 100 * 100u64.saturating_sub(used),
         }
     }
 }

@@ -69,7 +69,7 @@ pub enum AclResourceType {
 /// A topic or group that a request names, and what the request does with it. The permission for one
 /// of the actions is enough.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AclResource<'a> {
+pub struct RequestedAclResource<'a> {
     /// Topic or group.
     pub kind: AclResourceType,
     /// Its name.
@@ -82,7 +82,7 @@ pub struct AclResource<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequiredAclPermissions<'a> {
     /// Everything that it names.
-    pub resources: SmallVec<[AclResource<'a>; 2]>,
+    pub resources: SmallVec<[RequestedAclResource<'a>; 2]>,
     /// With the accounts of `plain_acl.yml`, only administrators may send it.
     pub needs_admin: bool,
     /// With the users of 5.3, only super users may send it.
@@ -102,7 +102,7 @@ pub fn quoted(text: &str) -> String {
 
 /// Why a request is refused. The text is for the client, and does not tell whether a user exists.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AccessDenied {
+pub enum AclAccessDenied {
     /// It has no user.
     #[error(
         "access control is on, and the request is not signed: give the client an access key and a secret key"
@@ -135,7 +135,7 @@ pub enum AccessDenied {
     },
 }
 
-impl AccessDenied {
+impl AclAccessDenied {
     /// Refuses an unknown user, after the same work as for a wrong signature.
     pub(crate) fn unknown(user: &str, is_signed: impl FnOnce(&SigningKey) -> bool) -> Self {
         static NOBODY: LazyLock<SigningKey> = LazyLock::new(|| SigningKey::new(""));
@@ -157,13 +157,15 @@ pub struct AclDenialCounters {
 
 impl AclDenialCounters {
     /// Counts a refusal.
-    pub fn count(&self, denied: &AccessDenied) {
+    pub fn count(&self, denied: &AclAccessDenied) {
         let counter = match denied {
-            AccessDenied::Unsigned | AccessDenied::Unknown(_) | AccessDenied::Disabled(_) => {
-                &self.unsigned
+            AclAccessDenied::Unsigned
+            | AclAccessDenied::Unknown(_)
+            | AclAccessDenied::Disabled(_) => &self.unsigned,
+            AclAccessDenied::Signature(_) => &self.bad_signature,
+            AclAccessDenied::Permission { .. } | AclAccessDenied::Forbidden { .. } => {
+                &self.no_permission
             }
-            AccessDenied::Signature(_) => &self.bad_signature,
-            AccessDenied::Permission { .. } | AccessDenied::Forbidden { .. } => &self.no_permission,
         };
         counter.fetch_add(1, Ordering::Relaxed);
     }

@@ -20,7 +20,7 @@ use serde_saphyr::Spanned;
 
 use super::address::AddressWhitelist;
 use super::{
-    AccessDenied, AclActionSet, AclDenialCounters, AclResource, AclResourceType,
+    AclAccessDenied, AclActionSet, AclDenialCounters, AclResourceType, RequestedAclResource,
     RequiredAclPermissions, quoted,
 };
 use crate::config_file;
@@ -66,7 +66,7 @@ pub enum PlainAclErrorKind {
     MissingPermission(String),
 }
 
-/// Why [`PlainAcl::edit`] failed.
+/// Why [`PlainAclManager::edit`] failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PlainAclEditError {
     #[error(transparent)]
@@ -178,7 +178,7 @@ fn permission(text: &str) -> Option<AclActionSet> {
 #[derive(Debug, Default)]
 struct PlainAclPermissions {
     by_resource: HashMap<Box<str>, AclActionSet>,
-    default: AclActionSet,
+    default_actions: AclActionSet,
 }
 
 impl PlainAclPermissions {
@@ -190,7 +190,7 @@ impl PlainAclPermissions {
         let default = default.map_or("", String::as_str);
         let mut read = Self {
             by_resource: HashMap::new(),
-            default: permission(default).ok_or_else(|| invalid(default))?,
+            default_actions: permission(default).ok_or_else(|| invalid(default))?,
         };
         for entry in listed.into_iter().flatten() {
             let (name, text) = entry
@@ -208,7 +208,7 @@ impl PlainAclPermissions {
     fn allow(&self, name: &str, needed: AclActionSet) -> bool {
         self.by_resource
             .get(name)
-            .unwrap_or(&self.default)
+            .unwrap_or(&self.default_actions)
             .intersects(needed)
     }
 }
@@ -216,18 +216,18 @@ impl PlainAclPermissions {
 const RETRY: &str = protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 #[derive(Debug)]
-struct PlainAccount {
+struct PlainAclAccount {
     secret: SigningKey,
-    whitelist: AddressWhitelist,
-    admin: bool,
+    address_whitelist: AddressWhitelist,
+    is_admin: bool,
     /// An administrator with permissions of their own has only these for messages, as in 4.9.
     is_restricted_admin: bool,
-    topics: PlainAclPermissions,
-    groups: PlainAclPermissions,
-    file: PathBuf,
+    topic_permissions: PlainAclPermissions,
+    group_permissions: PlainAclPermissions,
+    source_file: PathBuf,
 }
 
-impl PlainAccount {
+impl PlainAclAccount {
     fn read(config: &PlainAccessConfig, file: &Path) -> Result<Self, PlainAclErrorKind> {
         let key = &config.access_key;
         if key.len() <= TOO_SHORT {
@@ -242,31 +242,31 @@ impl PlainAccount {
         let white = config.white_remote_address.as_deref().unwrap_or_default();
         Ok(Self {
             secret: SigningKey::new(secret),
-            whitelist: AddressWhitelist::read(white)
+            address_whitelist: AddressWhitelist::read(white)
                 .ok_or_else(|| PlainAclErrorKind::InvalidAddress(white.to_owned()))?,
-            admin: config.admin == Some(true),
+            is_admin: config.admin == Some(true),
             is_restricted_admin: [&config.topic_perms, &config.group_perms]
                 .into_iter()
                 .flatten()
                 .any(|listed| !listed.is_empty()),
-            topics: PlainAclPermissions::read(
+            topic_permissions: PlainAclPermissions::read(
                 config.default_topic_perm.as_ref(),
                 config.topic_perms.as_ref(),
             )?,
-            groups: PlainAclPermissions::read(
+            group_permissions: PlainAclPermissions::read(
                 config.default_group_perm.as_ref(),
                 config.group_perms.as_ref(),
             )?,
-            file: file.to_owned(),
+            source_file: file.to_owned(),
         })
     }
 
     /// Accounts know only `PUB` and `SUB`. Who has one of them on a topic, or `SUB` on a group, may
     /// also read its statistics and move its offsets.
-    fn allows(&self, resource: &AclResource<'_>) -> bool {
+    fn allows(&self, resource: &RequestedAclResource<'_>) -> bool {
         let messages = AclActionSet::PUB.or(AclActionSet::SUB);
         let uses_messages = resource.actions.intersects(messages);
-        if self.admin && !(self.is_restricted_admin && uses_messages) {
+        if self.is_admin && !(self.is_restricted_admin && uses_messages) {
             return true;
         }
         let name = &resource.name;
@@ -276,9 +276,11 @@ impl PlainAccount {
             {
                 true
             }
-            AclResourceType::Topic if uses_messages => self.topics.allow(name, resource.actions),
-            AclResourceType::Topic => self.topics.allow(name, messages),
-            AclResourceType::Group => self.groups.allow(name, AclActionSet::SUB),
+            AclResourceType::Topic if uses_messages => {
+                self.topic_permissions.allow(name, resource.actions)
+            }
+            AclResourceType::Topic => self.topic_permissions.allow(name, messages),
+            AclResourceType::Group => self.group_permissions.allow(name, AclActionSet::SUB),
             AclResourceType::Cluster => false,
         }
     }
@@ -286,14 +288,14 @@ impl PlainAccount {
 
 /// All accounts of all files.
 #[derive(Debug, Default)]
-pub struct PlainAccountTable {
+pub struct PlainAclAccountTable {
     generation: u64,
     global_whitelists: Vec<AddressWhitelist>,
-    by_access_key: HashMap<Box<str>, PlainAccount>,
-    versions: Vec<(PathBuf, AclFileVersion)>,
+    by_access_key: HashMap<Box<str>, PlainAclAccount>,
+    file_versions: Vec<(PathBuf, AclFileVersion)>,
 }
 
-impl PlainAccountTable {
+impl PlainAclAccountTable {
     /// Decides about a request. `is_signed` checks its signature, and `wanted` finds out what it
     /// needs; both are called only if the decision depends on them.
     pub fn authorize<'a>(
@@ -302,7 +304,7 @@ impl PlainAccountTable {
         access_key: Option<&str>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
         wanted: impl FnOnce() -> RequiredAclPermissions<'a>,
-    ) -> Result<(), AccessDenied> {
+    ) -> Result<(), AclAccessDenied> {
         if self
             .global_whitelists
             .iter()
@@ -312,26 +314,26 @@ impl PlainAccountTable {
         }
         let user = access_key
             .filter(|key| !key.is_empty())
-            .ok_or(AccessDenied::Unsigned)?;
+            .ok_or(AclAccessDenied::Unsigned)?;
         let Some(account) = self.by_access_key.get(user) else {
-            return Err(AccessDenied::unknown(user, is_signed));
+            return Err(AclAccessDenied::unknown(user, is_signed));
         };
-        if account.whitelist.contains(from) {
+        if account.address_whitelist.contains(from) {
             return Ok(());
         }
         if !is_signed(&account.secret) {
-            return Err(AccessDenied::Signature(user.to_owned()));
+            return Err(AclAccessDenied::Signature(user.to_owned()));
         }
-        let lacks = |missing: String| AccessDenied::Permission {
+        let lacks = |missing: String| AclAccessDenied::Permission {
             user: user.to_owned(),
             missing,
         };
         let wanted = wanted();
-        let is_of_cluster = |r: &AclResource<'_>| r.kind == AclResourceType::Cluster;
+        let is_of_cluster = |r: &RequestedAclResource<'_>| r.kind == AclResourceType::Cluster;
         let needs_admin = wanted.needs_admin
             || wanted.needs_super_user
             || wanted.resources.iter().any(is_of_cluster);
-        if needs_admin && !account.admin {
+        if needs_admin && !account.is_admin {
             return Err(lacks(
                 "only administrators may send this request".to_owned(),
             ));
@@ -383,7 +385,7 @@ impl PlainAccountTable {
         }
         for written in file.accounts.into_iter().flatten() {
             let line = Some(written.referenced.line());
-            let account = PlainAccount::read(&written.value, path);
+            let account = PlainAclAccount::read(&written.value, path);
             let account = account.map_err(|reason| refuse(line, reason))?;
             let key = written.value.access_key.into_boxed_str();
             // The first one counts, as in upstream.
@@ -392,14 +394,14 @@ impl PlainAccountTable {
                     "{}:{}: the accessKey {key} is in {} already; this account has no effect",
                     path.display(),
                     written.referenced.line(),
-                    other.file.display()
+                    other.source_file.display()
                 );
             } else {
                 self.by_access_key.insert(key, account);
             }
         }
         let version = file.data_version.and_then(|all| all.first().copied());
-        self.versions
+        self.file_versions
             .push((path.to_owned(), version.unwrap_or_default()));
         Ok(())
     }
@@ -489,17 +491,17 @@ pub fn raw_accounts(directory: &Path) -> Result<Vec<PlainAccessConfig>, PlainAcl
 }
 
 /// The accounts in force, and where they come from.
-pub struct PlainAcl {
+pub struct PlainAclManager {
     directory: PathBuf,
-    accounts: ArcSwap<PlainAccountTable>,
+    accounts: ArcSwap<PlainAclAccountTable>,
     /// The files that were read last. The lock lets only one thread read or write them.
     loaded_files: Mutex<Vec<(PathBuf, FileFingerprint)>>,
-    outdated: AtomicBool,
+    has_reload_failed: AtomicBool,
     /// Refused requests.
-    pub refusals: AclDenialCounters,
+    pub denial_counters: AclDenialCounters,
 }
 
-impl PlainAcl {
+impl PlainAclManager {
     /// Reads the files in `directory`.
     pub fn open(directory: &Path) -> Result<Self, PlainAclError> {
         let seen = stamps(directory)?;
@@ -514,19 +516,19 @@ impl PlainAcl {
             directory: directory.to_owned(),
             accounts: ArcSwap::from_pointee(accounts),
             loaded_files: Mutex::new(seen),
-            outdated: AtomicBool::new(false),
-            refusals: AclDenialCounters::default(),
+            has_reload_failed: AtomicBool::new(false),
+            denial_counters: AclDenialCounters::default(),
         })
     }
 
     /// The accounts in force.
-    pub fn accounts(&self) -> arc_swap::Guard<Arc<PlainAccountTable>> {
+    pub fn accounts(&self) -> arc_swap::Guard<Arc<PlainAclAccountTable>> {
         self.accounts.load()
     }
 
     /// Whether the files have changed and cannot be used, so that earlier accounts are in force.
     pub fn is_outdated(&self) -> bool {
-        self.outdated.load(Ordering::Relaxed)
+        self.has_reload_failed.load(Ordering::Relaxed)
     }
 
     /// Reads the files again if one has changed. Blocks.
@@ -543,7 +545,8 @@ impl PlainAcl {
         }
         let loaded = listed.and_then(|files| load(&files));
         *seen = now;
-        self.outdated.store(loaded.is_err(), Ordering::Relaxed);
+        self.has_reload_failed
+            .store(loaded.is_err(), Ordering::Relaxed);
         self.accounts.store(Arc::new(loaded?));
         Ok(true)
     }
@@ -552,7 +555,7 @@ impl PlainAcl {
     pub fn versions(&self) -> Vec<(PathBuf, DataVersion)> {
         let accounts = self.accounts.load();
         accounts
-            .versions
+            .file_versions
             .iter()
             .map(|(path, version)| {
                 let version = DataVersion {
@@ -577,14 +580,17 @@ impl PlainAcl {
                 accounts
                     .by_access_key
                     .get(key)
-                    .map(|account| account.file.clone())
+                    .map(|account| account.source_file.clone())
             };
             match &edit {
                 PlainAclEdit::Account(config) => of(&config.access_key).unwrap_or(main),
                 PlainAclEdit::Delete(key) => of(key).ok_or(PlainAclEditError::UnknownAccount)?,
                 PlainAclEdit::White(_, None) => main,
                 PlainAclEdit::White(_, Some(path)) => {
-                    let known = accounts.versions.iter().any(|(known, _)| known == path);
+                    let known = accounts
+                        .file_versions
+                        .iter()
+                        .any(|(known, _)| known == path);
                     known
                         .then(|| path.clone())
                         .ok_or(PlainAclEditError::UnknownFile)?
@@ -597,7 +603,7 @@ impl PlainAcl {
         };
         let text = edited(&path, &text, edit, now_ms)?;
         // The new text is tried before it takes the place of the old one.
-        let check = PlainAccountTable::default().add(&path, &text);
+        let check = PlainAclAccountTable::default().add(&path, &text);
         check.map_err(|error| PlainAclEditError::InvalidEdit(error.reason))?;
         config_file::write(&path, &text)?;
         self.take(&mut seen)?;
@@ -653,11 +659,11 @@ fn stamps(directory: &Path) -> Result<Vec<(PathBuf, FileFingerprint)>, PlainAclE
     Ok(files(directory)?.into_iter().map(stamp).collect())
 }
 
-fn load(files: &[(PathBuf, FileFingerprint)]) -> Result<PlainAccountTable, PlainAclError> {
+fn load(files: &[(PathBuf, FileFingerprint)]) -> Result<PlainAclAccountTable, PlainAclError> {
     static GENERATION: AtomicU64 = AtomicU64::new(1);
-    let mut accounts = PlainAccountTable {
+    let mut accounts = PlainAclAccountTable {
         generation: GENERATION.fetch_add(1, Ordering::Relaxed),
-        ..PlainAccountTable::default()
+        ..PlainAclAccountTable::default()
     };
     for (path, _) in files {
         if let Some(text) = read_file(path)? {
@@ -690,7 +696,7 @@ mod tests {
     const ORIGINAL: &str = "# comment\nglobalWhiteRemoteAddresses:\n  - 10.10.103.*\n  - 192.168.0.*\n\naccounts:\n  - accessKey: RocketMQ\n    secretKey: 12345678\n    whiteRemoteAddress:\n    admin: false\n    defaultTopicPerm: DENY\n    defaultGroupPerm: SUB\n    topicPerms:\n      - topicA=DENY\n      - topicB=PUB|SUB\n      - topicC=SUB\n    groupPerms:\n      # the group should convert to retry topic\n      - groupA=DENY\n      - groupB=PUB|SUB\n      - groupC=SUB\n\n  - accessKey: rocketmq2\n    secretKey: 12345678\n    whiteRemoteAddress: 192.168.1.*\n    # if it is admin, it could access all resources\n    admin: true\n";
 
     fn ask(
-        accounts: &PlainAccountTable,
+        accounts: &PlainAclAccountTable,
         from: &str,
         user: &str,
         signed: bool,
@@ -704,7 +710,7 @@ mod tests {
                 "get" => (AclResourceType::Topic, AclActionSet::GET),
                 _ => (AclResourceType::Group, AclActionSet::SUB),
             };
-            Some(AclResource {
+            Some(RequestedAclResource {
                 kind,
                 name: name.into(),
                 actions,
@@ -728,7 +734,7 @@ mod tests {
 
     #[test]
     fn decisions_are_those_of_upstream() {
-        let mut accounts = PlainAccountTable::default();
+        let mut accounts = PlainAclAccountTable::default();
         accounts.add(Path::new("plain_acl.yml"), ORIGINAL).unwrap();
         for (from, user, signed, wanted, expected) in [
             ("10.10.103.7", "", false, "pub:topicA", "yes"),
@@ -811,7 +817,7 @@ mod tests {
 
     #[test]
     fn a_refusal_is_one_short_line() {
-        let mut accounts = PlainAccountTable::default();
+        let mut accounts = PlainAclAccountTable::default();
         accounts.add(Path::new("plain_acl.yml"), ORIGINAL).unwrap();
         let long = "ä\n".repeat(10_000);
         for (user, wanted) in [(&*long, String::new()), ("RocketMQ", format!("pub:{long}"))] {
@@ -823,7 +829,7 @@ mod tests {
     #[test]
     fn an_administrator_with_permissions_has_only_these_for_messages() {
         let text = "accounts:\n- {accessKey: limited, secretKey: '1234567', admin: true, topicPerms: [a=PUB]}\n";
-        let mut accounts = PlainAccountTable::default();
+        let mut accounts = PlainAclAccountTable::default();
         accounts.add(Path::new("a.yml"), text).unwrap();
         assert_eq!(
             ask(&accounts, "::1", "limited!", true, "pub:a get:b"),
@@ -868,7 +874,7 @@ mod tests {
                 "a.yml: x is no address",
             ),
         ] {
-            let error = PlainAccountTable::default()
+            let error = PlainAclAccountTable::default()
                 .add(Path::new("a.yml"), text)
                 .unwrap_err();
             let error = error.to_string();
@@ -891,8 +897,9 @@ mod tests {
         put("acl/team/a.yaml", &account("of-team"));
         put("acl/tools.yml", "accessKey: x\nsecretKey: y\n");
         put("acl/..data/a.yml", "not: [read");
-        let acl = PlainAcl::open(directory.path()).unwrap();
-        let file = |acl: &PlainAcl| acl.accounts().by_access_key["RocketMQ"].file.clone();
+        let acl = PlainAclManager::open(directory.path()).unwrap();
+        let file =
+            |acl: &PlainAclManager| acl.accounts().by_access_key["RocketMQ"].source_file.clone();
         assert_eq!(file(&acl), directory.path().join("acl/team/a.yaml"));
         assert!(!acl.refresh().unwrap(), "nothing has changed");
 
@@ -912,12 +919,12 @@ mod tests {
         let below = directory.path().join(ACL_DIR);
         fs::create_dir(&below).unwrap();
         fs::write(below.join("a.yml"), ORIGINAL).unwrap();
-        let acl = PlainAcl::open(directory.path()).unwrap();
+        let acl = PlainAclManager::open(directory.path()).unwrap();
 
         // Unlike missing permissions, a link to itself also stops root.
         fs::remove_dir_all(&below).unwrap();
         std::os::unix::fs::symlink(&below, &below).unwrap();
-        assert!(PlainAcl::open(directory.path()).is_err());
+        assert!(PlainAclManager::open(directory.path()).is_err());
         assert!(acl.refresh().is_err() && acl.is_outdated());
         assert_eq!(acl.accounts().len(), 2, "the last good state stays");
         fs::remove_file(&below).unwrap();
@@ -929,7 +936,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("plain_acl.yml");
         fs::write(&path, ORIGINAL).unwrap();
-        let acl = PlainAcl::open(directory.path()).unwrap();
+        let acl = PlainAclManager::open(directory.path()).unwrap();
         let new = |key: &str, secret: Option<&str>| PlainAccessConfig {
             access_key: key.to_owned(),
             secret_key: secret.map(str::to_owned),

@@ -19,7 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use super::plain::PlainAccessConfig;
 use super::{
-    AccessDenied, AclActionSet, AclResource, AclResourceType, RequiredAclPermissions, quoted,
+    AclAccessDenied, AclActionSet, AclResourceType, RequestedAclResource, RequiredAclPermissions,
+    quoted,
 };
 use crate::quota::{QuotaLimiter, QuotaScope};
 
@@ -48,7 +49,7 @@ const ACTIONS: [(&str, AclActionSet); 8] = [
 
 /// Whether permissions apply to a user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum UserType {
+pub enum AclUserType {
     /// The user may do everything.
     Super,
     /// The user may do what the permissions allow.
@@ -59,7 +60,7 @@ pub enum UserType {
 /// Whether a user can sign in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum UserStatus {
+pub enum AclUserStatus {
     /// The user can sign in.
     #[default]
     Enable,
@@ -70,17 +71,17 @@ pub enum UserStatus {
 /// A user with all permissions: one row of the table.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct User {
+pub struct AclUser {
     /// The name, which is the access key of signatures.
     pub username: String,
     /// The secret of signatures. Empty if a restore could not decrypt it: no signature is valid then.
     pub password: String,
     /// Whether permissions apply.
     #[serde(default)]
-    pub user_type: UserType,
+    pub user_type: AclUserType,
     /// Whether the user can sign in.
     #[serde(default)]
-    pub user_status: UserStatus,
+    pub user_status: AclUserStatus,
     /// The permissions. All texts were checked, and have upstream's letter case.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<PolicyInfo>,
@@ -89,7 +90,7 @@ pub struct User {
     pub quota: Quota,
 }
 
-impl std::fmt::Debug for User {
+impl std::fmt::Debug for AclUser {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "User({})", self.username)
     }
@@ -97,7 +98,7 @@ impl std::fmt::Debug for User {
 
 /// Why a user or one of its permissions is invalid. The text never has a password.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum UserValidationError {
+pub enum AclUserValidationError {
     #[error("{0}: expected User:name as the subject")]
     InvalidSubject(String),
     #[error("the user needs a name")]
@@ -133,11 +134,11 @@ pub enum UserValidationError {
 }
 
 /// The name in a subject such as `User:billing`.
-pub fn name_of(subject: &str) -> Result<&str, UserValidationError> {
+pub fn name_of(subject: &str) -> Result<&str, AclUserValidationError> {
     let name = subject.split_once(':');
     let name = name.filter(|(kind, _)| kind.eq_ignore_ascii_case("User"));
     match name.map(|(_, name)| name.trim()) {
-        None | Some("") => Err(UserValidationError::InvalidSubject(subject.to_owned())),
+        None | Some("") => Err(AclUserValidationError::InvalidSubject(subject.to_owned())),
         Some(name) => Ok(name),
     }
 }
@@ -149,35 +150,35 @@ fn named<T: Copy>(text: &str, names: &[(&'static str, T)]) -> Option<(&'static s
         .copied()
 }
 
-impl User {
+impl AclUser {
     /// A super user.
     pub fn administrator(username: &str, password: &str) -> Self {
         Self {
             username: username.to_owned(),
             password: password.to_owned(),
-            user_type: UserType::Super,
-            user_status: UserStatus::Enable,
+            user_type: AclUserType::Super,
+            user_status: AclUserStatus::Enable,
             policies: Vec::new(),
             quota: Quota::default(),
         }
     }
 
     /// Creates a user. Without a type it is a normal one.
-    pub fn create(info: &UserInfo) -> Result<Self, UserValidationError> {
+    pub fn create(info: &UserInfo) -> Result<Self, AclUserValidationError> {
         let new = Self {
-            user_type: UserType::Normal,
+            user_type: AclUserType::Normal,
             ..Self::administrator(info.username.trim(), "")
         };
         let new = new.updated(info)?;
         match (new.username.as_str(), new.password.as_str()) {
-            ("", _) => Err(UserValidationError::MissingName),
-            (_, "") => Err(UserValidationError::MissingPassword),
+            ("", _) => Err(AclUserValidationError::MissingName),
+            (_, "") => Err(AclUserValidationError::MissingPassword),
             _ => Ok(new),
         }
     }
 
     /// The user with the given fields changed.
-    pub fn updated(&self, info: &UserInfo) -> Result<Self, UserValidationError> {
+    pub fn updated(&self, info: &UserInfo) -> Result<Self, AclUserValidationError> {
         let mut new = self.clone();
         let given = |text: &Option<String>| text.clone().filter(|text| !text.trim().is_empty());
         if let Some(password) = given(&info.password) {
@@ -185,20 +186,23 @@ impl User {
         }
         new.quota = info.quota.unwrap_or(new.quota);
         if let Some(text) = given(&info.user_type) {
-            let types = [("Super", UserType::Super), ("Normal", UserType::Normal)];
+            let types = [
+                ("Super", AclUserType::Super),
+                ("Normal", AclUserType::Normal),
+            ];
             let found = named(&text, &types);
-            (_, new.user_type) = found.ok_or(UserValidationError::InvalidUserType(text))?;
+            (_, new.user_type) = found.ok_or(AclUserValidationError::InvalidUserType(text))?;
         }
         if let Some(text) = given(&info.user_status) {
             let states = [
-                ("enable", UserStatus::Enable),
-                ("disable", UserStatus::Disable),
+                ("enable", AclUserStatus::Enable),
+                ("disable", AclUserStatus::Disable),
             ];
             let found = named(&text, &states);
-            (_, new.user_status) = found.ok_or(UserValidationError::InvalidUserStatus(text))?;
+            (_, new.user_status) = found.ok_or(AclUserValidationError::InvalidUserStatus(text))?;
         }
         if new.username.len().max(new.password.len()) > MAX_TEXT_BYTES {
-            Err(UserValidationError::CredentialsTooLong)
+            Err(AclUserValidationError::CredentialsTooLong)
         } else {
             Ok(new)
         }
@@ -206,7 +210,7 @@ impl User {
 
     /// The user with these permissions. An entry replaces that of the same type for the same
     /// resource.
-    pub fn granted(&self, policies: &[PolicyInfo]) -> Result<Self, UserValidationError> {
+    pub fn granted(&self, policies: &[PolicyInfo]) -> Result<Self, AclUserValidationError> {
         let mut new = self.clone();
         let mut given = 0;
         for policy in policies {
@@ -234,9 +238,9 @@ impl User {
         }
         let bytes = json::to_string(&new.policies).len();
         match given {
-            0 => Err(UserValidationError::MissingPermissions),
+            0 => Err(AclUserValidationError::MissingPermissions),
             _ if bytes > MAX_PERMISSIONS_BYTES => {
-                Err(UserValidationError::TooManyPermissions { bytes })
+                Err(AclUserValidationError::TooManyPermissions { bytes })
             }
             _ => Ok(new),
         }
@@ -248,7 +252,7 @@ impl User {
         &self,
         kind: Option<&str>,
         resource: Option<&str>,
-    ) -> Result<Self, UserValidationError> {
+    ) -> Result<Self, AclUserValidationError> {
         let mut new = self.clone();
         match resource {
             None => new.policies.clear(),
@@ -271,10 +275,10 @@ impl User {
     /// The user for a response; the password only if the asking user may see it.
     pub fn info(&self, with_password: bool) -> UserInfo {
         let (user_type, user_status) = match (self.user_type, self.user_status) {
-            (UserType::Super, UserStatus::Enable) => ("Super", "enable"),
-            (UserType::Super, UserStatus::Disable) => ("Super", "disable"),
-            (UserType::Normal, UserStatus::Enable) => ("Normal", "enable"),
-            (UserType::Normal, UserStatus::Disable) => ("Normal", "disable"),
+            (AclUserType::Super, AclUserStatus::Enable) => ("Super", "enable"),
+            (AclUserType::Super, AclUserStatus::Disable) => ("Super", "disable"),
+            (AclUserType::Normal, AclUserStatus::Enable) => ("Normal", "enable"),
+            (AclUserType::Normal, AclUserStatus::Disable) => ("Normal", "disable"),
         };
         UserInfo {
             password: with_password.then(|| self.password.clone()),
@@ -302,11 +306,11 @@ impl User {
 
     /// An account of `plain_acl.yml` as a user (upstream `AuthMigrator`). Addresses that need no
     /// signature are lost.
-    pub fn migrated(account: &PlainAccessConfig) -> Result<Self, UserValidationError> {
+    pub fn migrated(account: &PlainAccessConfig) -> Result<Self, AclUserValidationError> {
         let password = account.secret_key.as_deref().unwrap_or_default();
         let mut user = Self::administrator(&account.access_key, password);
         if account.admin != Some(true) {
-            user.user_type = UserType::Normal;
+            user.user_type = AclUserType::Normal;
         }
         let entry = |kind: &str, name: &str, permission: &str| {
             let name = name.trim();
@@ -379,13 +383,13 @@ impl User {
 /// Groups have the names of their retry topics in some files.
 const RETRY: &str = protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
-fn policy_type(text: Option<&str>) -> Result<&'static str, UserValidationError> {
+fn policy_type(text: Option<&str>) -> Result<&'static str, AclUserValidationError> {
     match text.map(str::trim).filter(|text| !text.is_empty()) {
         None => Ok(CUSTOM),
         Some(text) => {
             let found = named(text, &[(CUSTOM, ()), (DEFAULT, ())]);
             found
-                .ok_or_else(|| UserValidationError::InvalidPolicyType(text.to_owned()))
+                .ok_or_else(|| AclUserValidationError::InvalidPolicyType(text.to_owned()))
                 .map(|(name, ())| name)
         }
     }
@@ -405,12 +409,12 @@ enum AclResourcePattern {
 }
 
 impl AclResourcePattern {
-    fn read(text: &str) -> Result<Self, UserValidationError> {
+    fn read(text: &str) -> Result<Self, AclUserValidationError> {
         let text = text.trim();
         if text == "*" {
             return Ok(Self::All);
         }
-        let expected = || UserValidationError::InvalidResource(text.to_owned());
+        let expected = || AclUserValidationError::InvalidResource(text.to_owned());
         let (kind, name) = text.split_once(':').ok_or_else(expected)?;
         let kinds = [
             ("Topic", Some(AclResourceType::Topic)),
@@ -440,7 +444,7 @@ impl AclResourcePattern {
         }
     }
 
-    fn covers(&self, resource: &AclResource<'_>) -> bool {
+    fn covers(&self, resource: &RequestedAclResource<'_>) -> bool {
         match self {
             Self::Exact(kind, name) => *kind == resource.kind && **name == *resource.name,
             Self::Prefix(kind, prefix) => {
@@ -477,31 +481,35 @@ struct AclPolicyRule {
     resource: AclResourcePattern,
     actions: AclActionSet,
     source_ips: Vec<IpNet>,
-    allows: bool,
+    is_allow_rule: bool,
 }
 
 /// Checks a permission. Returns it with upstream's letter case, and ready for decisions.
-fn read(entry: &PolicyEntryInfo) -> Result<(PolicyEntryInfo, AclPolicyRule), UserValidationError> {
+fn read(
+    entry: &PolicyEntryInfo,
+) -> Result<(PolicyEntryInfo, AclPolicyRule), AclUserValidationError> {
     let resource = AclResourcePattern::read(&entry.resource)?;
     let mut actions = AclActionSet::NONE;
     let mut names = Vec::new();
     for text in &entry.actions {
         let (name, action) = named(text, &ACTIONS)
-            .ok_or_else(|| UserValidationError::InvalidAction(text.clone()))?;
+            .ok_or_else(|| AclUserValidationError::InvalidAction(text.clone()))?;
         actions = actions.or(action);
         names.push(name.to_owned());
     }
     if actions.is_empty() {
-        return Err(UserValidationError::MissingAction(entry.resource.clone()));
+        return Err(AclUserValidationError::MissingAction(
+            entry.resource.clone(),
+        ));
     }
     let (decision, allows) = named(&entry.decision, &[("Allow", true), ("Deny", false)])
-        .ok_or_else(|| UserValidationError::InvalidDecision(entry.decision.clone()))?;
+        .ok_or_else(|| AclUserValidationError::InvalidDecision(entry.decision.clone()))?;
     let source = |text: &String| {
         let text = text.trim();
         text.parse::<IpAddr>()
             .map(IpNet::from)
             .or_else(|_| text.parse::<IpNet>())
-            .map_err(|_| UserValidationError::InvalidSourceIp(text.to_owned()))
+            .map_err(|_| AclUserValidationError::InvalidSourceIp(text.to_owned()))
     };
     let source_ips = entry
         .source_ips
@@ -518,7 +526,7 @@ fn read(entry: &PolicyEntryInfo) -> Result<(PolicyEntryInfo, AclPolicyRule), Use
         resource,
         actions,
         source_ips,
-        allows,
+        is_allow_rule: allows,
     };
     Ok((checked, rule))
 }
@@ -527,7 +535,7 @@ fn read(entry: &PolicyEntryInfo) -> Result<(PolicyEntryInfo, AclPolicyRule), Use
 #[derive(Debug)]
 pub struct CompiledAclUser {
     /// The row of the table.
-    pub user: User,
+    pub user: AclUser,
     /// Enforces the quota of the row, if it has one.
     pub quota: Option<Arc<QuotaLimiter>>,
     secret: SigningKey,
@@ -539,7 +547,7 @@ pub struct CompiledAclUser {
 
 impl CompiledAclUser {
     /// Prepares a row of the table. It takes over what the previous one has used of its quota.
-    pub fn new(user: User, before: Option<&Self>) -> Self {
+    pub fn new(user: AclUser, before: Option<&Self>) -> Self {
         let used = before.and_then(|before| before.quota.as_ref());
         let rules = |kind: &str| {
             let policies = user.policies.iter();
@@ -549,8 +557,8 @@ impl CompiledAclUser {
             let mut rules = entries
                 .map(|entry| read(entry).map(|(_, rule)| rule))
                 .collect::<Result<Vec<_>, _>>()?;
-            rules.sort_by_key(|rule| (rule.resource.rank(), rule.allows));
-            Ok::<_, UserValidationError>(rules)
+            rules.sort_by_key(|rule| (rule.resource.rank(), rule.is_allow_rule));
+            Ok::<_, AclUserValidationError>(rules)
         };
         let both = rules(CUSTOM).and_then(|custom| Ok((custom, rules(DEFAULT)?)));
         let (custom_rules, default_rules) = both.unwrap_or_else(|reason| {
@@ -572,21 +580,21 @@ impl CompiledAclUser {
 
     /// Whether permissions do not apply to this user.
     pub fn is_super(&self) -> bool {
-        self.user.user_type == UserType::Super
+        self.user.user_type == AclUserType::Super
     }
 
     /// Checks that the user has signed a request and is not disabled.
     pub fn authenticate(
         &self,
         is_signed: impl FnOnce(&SigningKey) -> bool,
-    ) -> Result<(), AccessDenied> {
+    ) -> Result<(), AclAccessDenied> {
         let name = || self.user.username.clone();
         if !is_signed(&self.secret) || self.user.password.is_empty() {
-            return Err(AccessDenied::Signature(name()));
+            return Err(AclAccessDenied::Signature(name()));
         }
         match self.user.user_status {
-            UserStatus::Enable => Ok(()),
-            UserStatus::Disable => Err(AccessDenied::Disabled(name())),
+            AclUserStatus::Enable => Ok(()),
+            AclUserStatus::Disable => Err(AclAccessDenied::Disabled(name())),
         }
     }
 
@@ -595,7 +603,7 @@ impl CompiledAclUser {
         &self,
         from: IpAddr,
         wanted: &RequiredAclPermissions<'_>,
-    ) -> Result<(), AccessDenied> {
+    ) -> Result<(), AclAccessDenied> {
         let missing = match wanted {
             _ if self.is_super() => None,
             RequiredAclPermissions {
@@ -620,14 +628,14 @@ impl CompiledAclUser {
                 }),
         };
         missing.map_or(Ok(()), |missing| {
-            Err(AccessDenied::Forbidden {
+            Err(AclAccessDenied::Forbidden {
                 user: self.user.username.clone(),
                 missing,
             })
         })
     }
 
-    fn allows(&self, from: IpAddr, resource: &AclResource<'_>) -> bool {
+    fn allows(&self, from: IpAddr, resource: &RequestedAclResource<'_>) -> bool {
         let decides = |rule: &&AclPolicyRule| {
             rule.actions.intersects(resource.actions)
                 && rule.resource.covers(resource)
@@ -638,7 +646,7 @@ impl CompiledAclUser {
             .iter()
             .find(decides)
             .or_else(|| self.default_rules.iter().find(decides))
-            .is_some_and(|rule| rule.allows)
+            .is_some_and(|rule| rule.is_allow_rule)
     }
 }
 
@@ -647,13 +655,13 @@ mod tests {
     use super::*;
 
     /// Permissions as `Topic:a Pub,Sub Allow 10.0.0.0/8`; those behind `Default` are of that type.
-    fn account(permissions: &[&str]) -> Result<CompiledAclUser, UserValidationError> {
+    fn account(permissions: &[&str]) -> Result<CompiledAclUser, AclUserValidationError> {
         let info = UserInfo {
             password: Some("secret".to_owned()),
             username: "u".to_owned(),
             ..UserInfo::default()
         };
-        let mut user = User::create(&info)?;
+        let mut user = AclUser::create(&info)?;
         for text in permissions {
             let (kind, text) = match text.strip_prefix("Default ") {
                 Some(text) => ("default", text),
@@ -681,7 +689,7 @@ mod tests {
         name: &str,
         actions: AclActionSet,
     ) -> bool {
-        let resource = AclResource {
+        let resource = RequestedAclResource {
             kind,
             name: name.into(),
             actions,
@@ -826,7 +834,7 @@ mod tests {
             group_perms: Some(vec!["%RETRY%g=SUB".to_owned()]),
             ..PlainAccessConfig::default()
         };
-        let account = CompiledAclUser::new(User::migrated(&config).unwrap(), None);
+        let account = CompiledAclUser::new(AclUser::migrated(&config).unwrap(), None);
         for (kind, name, actions, expected) in [
             (AclResourceType::Topic, "a", AclActionSet::SUB, false),
             (AclResourceType::Topic, "b", AclActionSet::PUB, true),
@@ -841,6 +849,6 @@ mod tests {
             admin: Some(true),
             ..config
         };
-        assert!(CompiledAclUser::new(User::migrated(&admin).unwrap(), None).is_super());
+        assert!(CompiledAclUser::new(AclUser::migrated(&admin).unwrap(), None).is_super());
     }
 }

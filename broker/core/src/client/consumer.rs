@@ -15,14 +15,14 @@ use super::{ClientChannelInfo, ledger};
 pub struct ConsumerManager {
     groups: RwLock<HashMap<Box<str>, Arc<ConsumerGroup>>>,
     /// For the subscriptions of all groups. They may outlive the connections that have sent them.
-    memory: MemoryPool,
+    subscription_memory: MemoryPool,
 }
 
 impl Default for ConsumerManager {
     fn default() -> Self {
         Self {
             groups: RwLock::default(),
-            memory: MemoryPool::new(ledger::MAX_BYTES),
+            subscription_memory: MemoryPool::new(ledger::MAX_BYTES),
         }
     }
 }
@@ -38,19 +38,19 @@ struct ConsumerGroupState {
     message_model: MessageModel,
     consume_from_where: ConsumeFromWhere,
     subscriptions: BTreeMap<String, ConsumerGroupSubscription>,
-    members: HashMap<u64, ConsumerGroupMember>,
+    members_by_connection_id: HashMap<u64, ConsumerGroupMember>,
     /// The number of members after the last heartbeat.
-    last_member_count: usize,
+    member_count_at_last_heartbeat: usize,
     /// Set under the write lock when the last member has left. Whoever still has this group must
     /// look it up again.
-    removed: bool,
+    is_removed: bool,
 }
 
 #[derive(Debug)]
 struct ConsumerGroupSubscription {
     data: Arc<SubscriptionData>,
     /// The connection that sent it.
-    connection_id: u64,
+    sender_connection_id: u64,
     memory: MemoryReservation,
 }
 
@@ -58,13 +58,13 @@ struct ConsumerGroupSubscription {
 struct ConsumerGroupMember {
     info: ClientChannelInfo,
     /// The version of its subscription for each topic, from its last heartbeat.
-    sub_versions: BTreeMap<String, i64>,
+    sub_version_by_topic: BTreeMap<String, i64>,
     message_model: MessageModel,
 }
 
 impl ConsumerGroupMember {
     fn has_no_subscription(&self) -> bool {
-        let mut topics = self.sub_versions.keys();
+        let mut topics = self.sub_version_by_topic.keys();
         topics.all(|topic| topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
     }
 }
@@ -79,9 +79,9 @@ pub struct ConsumerRegistrationOutcome {
     /// The group may have stopped reading a topic: it was offline, has lost a member, or this
     /// member has given up a subscription or its assigned queues. Never true while a member names
     /// no subscription, because that one may read any topic.
-    pub may_have_dropped_topic: bool,
+    pub may_have_unsubscribed_topic: bool,
     /// False if the table had no room for one of the subscriptions.
-    pub has_all_subscriptions: bool,
+    pub has_stored_all_subscriptions: bool,
 }
 
 impl ConsumerManager {
@@ -105,7 +105,7 @@ impl ConsumerManager {
                         .or_default(),
                 ),
             };
-            if let Some(registration) = group.register(data, &info, &self.memory) {
+            if let Some(registration) = group.register(data, &info, &self.subscription_memory) {
                 return registration;
             }
         }
@@ -116,7 +116,12 @@ impl ConsumerManager {
         let Some(entry) = self.group(group) else {
             return false;
         };
-        let removed = entry.state.write().members.remove(&connection).is_some();
+        let removed = entry
+            .state
+            .write()
+            .members_by_connection_id
+            .remove(&connection)
+            .is_some();
         self.drop_if_empty(group);
         removed
     }
@@ -133,7 +138,12 @@ impl ConsumerManager {
         let mut left = Vec::new();
         for (name, group) in all {
             if group.contains_connection(connection)
-                && group.state.write().members.remove(&connection).is_some()
+                && group
+                    .state
+                    .write()
+                    .members_by_connection_id
+                    .remove(&connection)
+                    .is_some()
             {
                 tracing::info!(group = %name, connection, "a consumer left");
                 self.drop_if_empty(&name);
@@ -150,8 +160,8 @@ impl ConsumerManager {
         let mut connections = BTreeSet::new();
         for (name, group) in self.all() {
             let mut state = group.state.write();
-            let before = state.members.len();
-            state.members.retain(|connection, info| {
+            let before = state.members_by_connection_id.len();
+            state.members_by_connection_id.retain(|connection, info| {
                 let info = &info.info;
                 let keep = !info.is_expired(oldest);
                 if !keep {
@@ -160,7 +170,7 @@ impl ConsumerManager {
                 }
                 keep
             });
-            let changed = state.members.len() != before;
+            let changed = state.members_by_connection_id.len() != before;
             drop(state);
             if changed {
                 self.drop_if_empty(&name);
@@ -184,8 +194,11 @@ impl ConsumerManager {
     pub fn of_second_connection(&self, connection: u64) -> Vec<(ClientChannelInfo, ConsumerData)> {
         let joined = |name: &str, group: &ConsumerGroup| {
             let state = group.state.read();
-            let own = &state.members.get(&connection)?.info;
-            let mut all = state.members.values().map(|member| &member.info);
+            let own = &state.members_by_connection_id.get(&connection)?.info;
+            let mut all = state
+                .members_by_connection_id
+                .values()
+                .map(|member| &member.info);
             all.find(|other| {
                 other.client_id == own.client_id && other.connection_id != connection
             })?;
@@ -211,7 +224,7 @@ impl ConsumerManager {
         self.groups
             .read()
             .values()
-            .map(|group| group.state.read().members.len())
+            .map(|group| group.state.read().members_by_connection_id.len())
             .sum()
     }
 
@@ -219,8 +232,8 @@ impl ConsumerManager {
         let mut groups = self.groups.write();
         if let Some(entry) = groups.get(group) {
             let mut state = entry.state.write();
-            if state.members.is_empty() {
-                state.removed = true;
+            if state.members_by_connection_id.is_empty() {
+                state.is_removed = true;
                 drop(state);
                 groups.remove(group);
             }
@@ -236,7 +249,7 @@ impl ConsumerGroup {
         memory: &MemoryPool,
     ) -> Option<ConsumerRegistrationOutcome> {
         let mut state = self.state.write();
-        if state.removed {
+        if state.is_removed {
             return None;
         }
         state.consume_type = data.consume_type;
@@ -247,32 +260,35 @@ impl ConsumerGroup {
         let versions = data.subscription_data_set.iter();
         let member = ConsumerGroupMember {
             info: info.clone(),
-            sub_versions: versions
+            sub_version_by_topic: versions
                 .map(|data| (data.topic.clone(), data.sub_version))
                 .collect(),
             message_model: data.message_model,
         };
         let has_unsubscribed = state
-            .members
+            .members_by_connection_id
             .get(&info.connection_id)
             .is_some_and(|before| {
-                let mut topics = before.sub_versions.keys();
+                let mut topics = before.sub_version_by_topic.keys();
                 before.has_no_subscription()
-                    || topics.any(|topic| !member.sub_versions.contains_key(topic))
+                    || topics.any(|topic| !member.sub_version_by_topic.contains_key(topic))
             });
         let may_read_less = has_unsubscribed
-            || state.members.is_empty()
-            || state.members.len() < state.last_member_count;
-        let is_new_member = state.members.insert(info.connection_id, member).is_none();
-        state.last_member_count = state.members.len();
+            || state.members_by_connection_id.is_empty()
+            || state.members_by_connection_id.len() < state.member_count_at_last_heartbeat;
+        let is_new_member = state
+            .members_by_connection_id
+            .insert(info.connection_id, member)
+            .is_none();
+        state.member_count_at_last_heartbeat = state.members_by_connection_id.len();
         if is_new_member {
             tracing::info!(group = data.group_name, client = %info.client_id, peer = %info.peer, "a consumer joined");
         }
         Some(ConsumerRegistrationOutcome {
             needs_rebalance: is_new_member || subscriptions_changed,
             is_new_member,
-            may_have_dropped_topic: may_read_less && !state.has_member_without_subscription(),
-            has_all_subscriptions,
+            may_have_unsubscribed_topic: may_read_less && !state.has_member_without_subscription(),
+            has_stored_all_subscriptions: has_all_subscriptions,
         })
     }
 
@@ -280,8 +296,10 @@ impl ConsumerGroup {
     /// last heartbeat.
     pub fn topics_of_members(&self) -> BTreeSet<String> {
         let state = self.state.read();
-        let members = state.members.values();
-        let topics: BTreeSet<&String> = members.flat_map(|one| one.sub_versions.keys()).collect();
+        let members = state.members_by_connection_id.values();
+        let topics: BTreeSet<&String> = members
+            .flat_map(|one| one.sub_version_by_topic.keys())
+            .collect();
         topics.into_iter().cloned().collect()
     }
 
@@ -297,7 +315,8 @@ impl ConsumerGroup {
         let state = self.state.read();
         let broadcasts =
             |one: &ConsumerGroupMember| one.message_model == MessageModel::Broadcasting;
-        !state.members.is_empty() && state.members.values().all(broadcasts)
+        !state.members_by_connection_id.is_empty()
+            && state.members_by_connection_id.values().all(broadcasts)
     }
 
     /// The group's subscription to the topic.
@@ -311,9 +330,9 @@ impl ConsumerGroup {
     pub fn has_reported_version(&self, connection: u64, topic: &str, sub_version: i64) -> bool {
         let state = self.state.read();
         state
-            .members
+            .members_by_connection_id
             .get(&connection)
-            .is_some_and(|member| member.sub_versions.get(topic) == Some(&sub_version))
+            .is_some_and(|member| member.sub_version_by_topic.get(topic) == Some(&sub_version))
     }
 
     pub fn subscriptions(&self) -> BTreeMap<String, Arc<SubscriptionData>> {
@@ -346,7 +365,10 @@ impl ConsumerGroup {
     }
 
     pub fn contains_connection(&self, connection: u64) -> bool {
-        self.state.read().members.contains_key(&connection)
+        self.state
+            .read()
+            .members_by_connection_id
+            .contains_key(&connection)
     }
 
     /// The client ids without duplicates. After a reconnect, a client may have two entries until
@@ -355,7 +377,7 @@ impl ConsumerGroup {
         let ids: BTreeSet<Arc<str>> = self
             .state
             .read()
-            .members
+            .members_by_connection_id
             .values()
             .map(|member| Arc::clone(&member.info.client_id))
             .collect();
@@ -365,7 +387,11 @@ impl ConsumerGroup {
     /// The members in the order of their connections.
     pub fn members(&self) -> Vec<ClientChannelInfo> {
         let state = self.state.read();
-        let mut members: Vec<_> = state.members.values().map(|m| m.info.clone()).collect();
+        let mut members: Vec<_> = state
+            .members_by_connection_id
+            .values()
+            .map(|m| m.info.clone())
+            .collect();
         members.sort_by_key(|info| info.connection_id);
         members
     }
@@ -375,7 +401,7 @@ impl ConsumerGroup {
     pub fn find(&self, client_id: &str) -> Option<ClientChannelInfo> {
         let state = self.state.read();
         state
-            .members
+            .members_by_connection_id
             .values()
             .map(|member| &member.info)
             .filter(|info| &*info.client_id == client_id)
@@ -386,19 +412,19 @@ impl ConsumerGroup {
 
 impl ConsumerGroupState {
     fn has_member_without_subscription(&self) -> bool {
-        let mut members = self.members.values();
+        let mut members = self.members_by_connection_id.values();
         members.any(ConsumerGroupMember::has_no_subscription)
     }
 
     /// The version of this client's last subscription to the topic, on this connection or an
     /// earlier one.
     fn last_reported_version(&self, info: &ClientChannelInfo, topic: &str) -> Option<i64> {
-        let same_client = self.members.values().filter(|member| {
+        let same_client = self.members_by_connection_id.values().filter(|member| {
             member.info.client_id == info.client_id
                 && member.info.connection_id <= info.connection_id
         });
         let last = same_client.max_by_key(|member| member.info.connection_id)?;
-        last.sub_versions.get(topic).copied()
+        last.sub_version_by_topic.get(topic).copied()
     }
 
     /// Whether a subscription replaces the group's current one. The version is the time on the
@@ -413,12 +439,14 @@ impl ConsumerGroupState {
     ) -> bool {
         let version = data.sub_version;
         if version == known.data.sub_version {
-            return known.connection_id == info.connection_id && *data != *known.data;
+            return known.sender_connection_id == info.connection_id && *data != *known.data;
         }
         match self.last_reported_version(info, &data.topic) {
             Some(before) if before != version => true,
             None if version > known.data.sub_version => true,
-            _ => !self.members.contains_key(&known.connection_id),
+            _ => !self
+                .members_by_connection_id
+                .contains_key(&known.sender_connection_id),
         }
     }
 
@@ -442,9 +470,11 @@ impl ConsumerGroupState {
             if !replaces && let Some(known) = self.subscriptions.get_mut(&data.topic) {
                 // The client has reconnected.
                 if known.data.sub_version == data.sub_version
-                    && !self.members.contains_key(&known.connection_id)
+                    && !self
+                        .members_by_connection_id
+                        .contains_key(&known.sender_connection_id)
                 {
-                    known.connection_id = from;
+                    known.sender_connection_id = from;
                 }
                 continue;
             }
@@ -484,7 +514,7 @@ impl ConsumerGroupState {
             }
             let new = ConsumerGroupSubscription {
                 data: Arc::new(data.clone()),
-                connection_id: from,
+                sender_connection_id: from,
                 memory: reserved,
             };
             self.subscriptions.insert(data.topic.clone(), new);
@@ -587,12 +617,12 @@ pub(super) mod tests {
     #[test]
     fn a_subscription_counts_for_as_long_as_its_group_has_it() {
         let consumers = ConsumerManager::default();
-        let (pool, long) = (&consumers.memory, "t".repeat(10_000));
+        let (pool, long) = (&consumers.subscription_memory, "t".repeat(10_000));
         let register = |connection, expression: &str, version| {
             let info = client(connection, &connection.to_string(), 0);
             consumers
                 .register(&data(&[("T", expression, version)]), info)
-                .has_all_subscriptions
+                .has_stored_all_subscriptions
         };
         assert!(register(1, &long, 1) && pool.used() > long.len());
         assert!(register(1, "*", 1) && pool.used() < long.len());

@@ -12,7 +12,7 @@ pub struct ForcedRebalanceTable {
     is_tracking_pulls: AtomicBool,
     pulling_groups: Mutex<HashSet<Box<str>>>,
     /// Each with the time at which a member first asked for the members.
-    revoked_groups: Mutex<HashMap<Box<str>, Option<Instant>>>,
+    revocation_start_by_group: Mutex<HashMap<Box<str>, Option<Instant>>>,
 }
 
 impl ForcedRebalanceTable {
@@ -38,23 +38,25 @@ impl ForcedRebalanceTable {
 
     /// From now on the members of this group are told that they are none.
     pub fn revoke(&self, group: &str) {
-        self.revoked_groups.lock().insert(group.into(), None);
+        self.revocation_start_by_group
+            .lock()
+            .insert(group.into(), None);
     }
 
     /// Whether a client that asks for the members of this group must not find itself among them.
     pub fn hides_members(&self, group: &str, now: Instant) -> bool {
-        let mut revoked = self.revoked_groups.lock();
+        let mut revoked = self.revocation_start_by_group.lock();
         let asked = revoked.get_mut(group);
         asked.map(|first| first.get_or_insert(now)).is_some()
     }
 
     /// When [`Self::hides_members`] was first true for this group.
     pub fn hidden_since(&self, group: &str) -> Option<Instant> {
-        *self.revoked_groups.lock().get(group)?
+        *self.revocation_start_by_group.lock().get(group)?
     }
 
     /// Ends [`Self::revoke`].
     pub fn restore(&self, group: &str) {
-        self.revoked_groups.lock().remove(group);
+        self.revocation_start_by_group.lock().remove(group);
     }
 }

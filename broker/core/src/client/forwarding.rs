@@ -16,17 +16,17 @@ const BACKLOG_TIME: Duration = Duration::from_secs(1);
 pub struct RequestForwardingState {
     /// Each request without a response has a clone.
     in_flight_counter: Arc<()>,
-    activity: Mutex<ForwardingTimestamps>,
+    activity: Mutex<RequestForwardingTimestamps>,
     is_closed: watch::Sender<bool>,
-    is_last_master: AtomicBool,
+    has_no_successor_master: AtomicBool,
 }
 
 #[derive(Debug, Default)]
-struct ForwardingTimestamps {
+struct RequestForwardingTimestamps {
     last_request_at: Option<Instant>,
     /// Without a tick before this time, the process was frozen.
-    freeze_deadline: Option<Instant>,
-    unfrozen_at: Option<Instant>,
+    process_pause_deadline: Option<Instant>,
+    process_resumed_at: Option<Instant>,
     /// The term in which a leadership transfer has begun, and when that is given up.
     leader_transfer_deadline: Option<(u64, Instant)>,
 }
@@ -61,17 +61,21 @@ impl RequestForwardingState {
     /// `freeze_timeout`.
     pub fn tick(&self, now: Instant, freeze_timeout: Duration) {
         let mut times = self.activity.lock();
-        let deadline = times.freeze_deadline.replace(now + freeze_timeout);
+        let deadline = times.process_pause_deadline.replace(now + freeze_timeout);
         if deadline.is_some_and(|deadline| now > deadline) {
-            times.unfrozen_at = Some(now);
+            times.process_resumed_at = Some(now);
         }
     }
 
     /// Whether a request that is read now may have waited through a freeze of this process.
     pub fn was_frozen(&self, now: Instant) -> bool {
         let times = self.activity.lock();
-        times.freeze_deadline.is_some_and(|deadline| now > deadline)
-            || times.unfrozen_at.is_some_and(|at| now < at + BACKLOG_TIME)
+        times
+            .process_pause_deadline
+            .is_some_and(|deadline| now > deadline)
+            || times
+                .process_resumed_at
+                .is_some_and(|at| now < at + BACKLOG_TIME)
     }
 
     /// Notes that the leader of this term logs its last offsets, and then transfers its leadership.
@@ -92,12 +96,13 @@ impl RequestForwardingState {
 
     /// Notes whether this broker, which stops, is still master because nobody could take over.
     pub fn set_last_master(&self, is_last: bool) {
-        self.is_last_master.store(is_last, Ordering::Release);
+        self.has_no_successor_master
+            .store(is_last, Ordering::Release);
     }
 
     /// Whether it is so. No request then needs to wait for a successor.
     pub fn is_last_master(&self) -> bool {
-        self.is_last_master.load(Ordering::Acquire)
+        self.has_no_successor_master.load(Ordering::Acquire)
     }
 
     /// Ends the forwarding, because the broker stops.

@@ -46,21 +46,21 @@ pub(super) fn subscription_bytes(data: &SubscriptionData) -> usize {
 
 /// The estimated memory of each connection's registrations.
 #[derive(Debug, Default)]
-pub struct ClientMemoryLedger(Mutex<ClientMemoryAccounts>);
+pub struct ClientRegistrationMemoryTracker(Mutex<ClientRegistrationMemoryTable>);
 
 #[derive(Debug, Default)]
-struct ClientMemoryAccounts {
+struct ClientRegistrationMemoryTable {
     total_bytes: usize,
-    connections: HashMap<u64, ClientMemoryAccount>,
+    connections: HashMap<u64, ConnectionRegistrationMemory>,
 }
 
 #[derive(Debug, Default)]
-struct ClientMemoryAccount {
+struct ConnectionRegistrationMemory {
     total_bytes: usize,
     bytes_by_registration: HashMap<ClientRegistrationKey, usize>,
 }
 
-impl ClientMemoryLedger {
+impl ClientRegistrationMemoryTracker {
     /// Counts a registration, or its renewal. Returns false if there is no room for it.
     #[must_use]
     pub fn admit(&self, connection: u64, registration: ClientRegistrationKey) -> bool {
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_connection_has_a_limit_and_can_always_renew() {
-        let ledger = ClientMemoryLedger::default();
+        let ledger = ClientRegistrationMemoryTracker::default();
         let admit = |connection, group| ledger.admit_consumer(connection, &consumer(group));
         let admitted = ["A", "B", "C", "D", "A"].map(|group| admit(1, group));
         assert_eq!(admitted, [true, true, true, false, true]);
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn a_session_counts_its_own_copy_and_a_refusal_counts_nothing() {
-        let ledger = ClientMemoryLedger::default();
+        let ledger = ClientRegistrationMemoryTracker::default();
         let admit = |group| ledger.admit_session(1, group, consumer(group).subscription_data_set);
         let admitted = ["A", "B", "C"].map(admit);
         assert_eq!(admitted, [true, true, false]);
@@ -201,14 +201,14 @@ mod tests {
 
     #[test]
     fn the_heartbeats_of_a_connection_share_their_client_id() {
-        let ledger = ClientMemoryLedger::default();
+        let ledger = ClientRegistrationMemoryTracker::default();
         let [first, second] = [(); 2].map(|()| ledger.admit_client_id(1, &"id".into()).unwrap());
         assert!(Arc::ptr_eq(&first, &second));
     }
 
     #[test]
     fn all_connections_together_have_a_limit() {
-        let (ledger, data) = (ClientMemoryLedger::default(), consumer("G"));
+        let (ledger, data) = (ClientRegistrationMemoryTracker::default(), consumer("G"));
         let refused = (0..100).find(|connection| !ledger.admit_consumer(*connection, &data));
         assert_eq!(refused, Some(63));
         ledger.connection_closed(0);

@@ -20,7 +20,7 @@ use std::time::Duration;
 pub use consumer::{ConsumerGroup, ConsumerManager, ConsumerRegistrationOutcome};
 pub use forced_rebalance::ForcedRebalanceTable;
 pub use forwarding::{ForwardedRequestGuard, RequestForwardingState};
-pub use ledger::{ClientMemoryLedger, ClientRegistrationKey};
+pub use ledger::{ClientRegistrationKey, ClientRegistrationMemoryTracker};
 pub use producer::ProducerManager;
 use protocol::LanguageCode;
 use remoting::Connection;
@@ -49,7 +49,7 @@ impl ClientChannelInfo {
 }
 
 /// A gRPC client, which has a session instead of a remoting connection.
-pub trait ClientSession: Send + Sync {
+pub trait GrpcClientSession: Send + Sync {
     /// Asks the producer what became of a half message. `record` is the message under its real
     /// topic, with the offsets of its copy in the half queue. Returns false if the client cannot be
     /// asked.
@@ -66,29 +66,33 @@ pub trait ClientSession: Send + Sync {
 /// [`Connection::next_id`].
 #[derive(Default)]
 pub struct ClientConnectionTable {
-    open: RwLock<HashMap<u64, Arc<Connection>>>,
-    sessions: RwLock<HashMap<u64, Weak<dyn ClientSession>>>,
+    remoting_connections: RwLock<HashMap<u64, Arc<Connection>>>,
+    grpc_sessions: RwLock<HashMap<u64, Weak<dyn GrpcClientSession>>>,
 }
 
 impl ClientConnectionTable {
     pub fn insert(&self, connection: &Arc<Connection>) {
-        if !self.open.read().contains_key(&connection.id()) {
-            self.open
+        if !self
+            .remoting_connections
+            .read()
+            .contains_key(&connection.id())
+        {
+            self.remoting_connections
                 .write()
                 .insert(connection.id(), Arc::clone(connection));
         }
     }
 
-    pub fn insert_session(&self, id: u64, session: Weak<dyn ClientSession>) {
-        self.sessions.write().insert(id, session);
+    pub fn insert_session(&self, id: u64, session: Weak<dyn GrpcClientSession>) {
+        self.grpc_sessions.write().insert(id, session);
     }
 
     pub fn get(&self, id: u64) -> Option<Arc<Connection>> {
-        self.open.read().get(&id).cloned()
+        self.remoting_connections.read().get(&id).cloned()
     }
 
-    pub fn session(&self, id: u64) -> Option<Arc<dyn ClientSession>> {
-        self.sessions.read().get(&id)?.upgrade()
+    pub fn session(&self, id: u64) -> Option<Arc<dyn GrpcClientSession>> {
+        self.grpc_sessions.read().get(&id)?.upgrade()
     }
 
     /// Closes a connection or a session.
@@ -101,13 +105,13 @@ impl ClientConnectionTable {
     }
 
     pub fn remove(&self, id: u64) {
-        if self.open.write().remove(&id).is_none() {
-            self.sessions.write().remove(&id);
+        if self.remoting_connections.write().remove(&id).is_none() {
+            self.grpc_sessions.write().remove(&id);
         }
     }
 
     pub fn len(&self) -> usize {
-        self.open.read().len() + self.sessions.read().len()
+        self.remoting_connections.read().len() + self.grpc_sessions.read().len()
     }
 
     pub fn is_empty(&self) -> bool {

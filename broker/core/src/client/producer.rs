@@ -14,18 +14,18 @@ pub struct ProducerManager {
 
 #[derive(Debug, Default)]
 struct ProducerTables {
-    groups: HashMap<String, HashMap<u64, ClientChannelInfo>>,
+    channels_by_group: HashMap<String, HashMap<u64, ClientChannelInfo>>,
     /// For request-reply: the newest connection of each client id, and its user. No other user gets
     /// the id while that connection is registered.
-    connection_of_client: HashMap<Arc<str>, (u64, Option<Arc<str>>)>,
+    connection_by_client_id: HashMap<Arc<str>, (u64, Option<Arc<str>>)>,
 }
 
 impl ProducerManager {
     pub fn register(&self, group: &str, info: ClientChannelInfo) {
         let mut tables = self.tables.write();
         let ProducerTables {
-            groups,
-            connection_of_client,
+            channels_by_group: groups,
+            connection_by_client_id: connection_of_client,
         } = &mut *tables;
         let members = match groups.get_mut(group) {
             Some(members) => members,
@@ -44,10 +44,10 @@ impl ProducerManager {
 
     pub fn unregister(&self, group: &str, connection: u64) {
         let mut tables = self.tables.write();
-        if let Some(members) = tables.groups.get_mut(group) {
+        if let Some(members) = tables.channels_by_group.get_mut(group) {
             members.remove(&connection);
             if members.is_empty() {
-                tables.groups.remove(group);
+                tables.channels_by_group.remove(group);
             }
         }
         tables.forget_unused(connection);
@@ -55,7 +55,7 @@ impl ProducerManager {
 
     pub fn connection_closed(&self, connection: u64) {
         let mut tables = self.tables.write();
-        tables.groups.retain(|_, members| {
+        tables.channels_by_group.retain(|_, members| {
             members.remove(&connection);
             !members.is_empty()
         });
@@ -67,7 +67,7 @@ impl ProducerManager {
     pub fn expire(&self, oldest: Duration) -> Vec<u64> {
         let mut tables = self.tables.write();
         let mut expired = Vec::new();
-        tables.groups.retain(|group, members| {
+        tables.channels_by_group.retain(|group, members| {
             members.retain(|connection, info| {
                 let keep = !info.is_expired(oldest);
                 if !keep {
@@ -88,7 +88,7 @@ impl ProducerManager {
     pub fn members(&self, group: &str) -> Vec<ClientChannelInfo> {
         let tables = self.tables.read();
         let mut members: Vec<_> = tables
-            .groups
+            .channels_by_group
             .get(group)
             .into_iter()
             .flat_map(HashMap::values)
@@ -107,7 +107,7 @@ impl ProducerManager {
         is_eligible: impl Fn(&ClientChannelInfo) -> bool,
     ) -> Vec<u64> {
         let tables = self.tables.read();
-        let Some(members) = tables.groups.get(group) else {
+        let Some(members) = tables.channels_by_group.get(group) else {
             return Vec::new();
         };
         let eligible = members.values().filter(|member| is_eligible(member));
@@ -122,7 +122,7 @@ impl ProducerManager {
     pub fn all(&self) -> BTreeMap<String, Vec<ClientChannelInfo>> {
         let tables = self.tables.read();
         tables
-            .groups
+            .channels_by_group
             .iter()
             .map(|(group, members)| (group.clone(), members.values().cloned().collect()))
             .collect()
@@ -131,7 +131,7 @@ impl ProducerManager {
     /// The client on a connection, and its groups.
     pub fn of_connection(&self, connection: u64) -> Option<(ClientChannelInfo, Vec<String>)> {
         let tables = self.tables.read();
-        let all = tables.groups.iter();
+        let all = tables.channels_by_group.iter();
         let (groups, infos): (Vec<String>, Vec<&ClientChannelInfo>) = all
             .filter_map(|(group, members)| members.get(&connection).map(|i| (group.clone(), i)))
             .unzip();
@@ -145,30 +145,35 @@ impl ProducerManager {
     pub fn connection_of_client(&self, client_id: &str) -> Option<u64> {
         self.tables
             .read()
-            .connection_of_client
+            .connection_by_client_id
             .get(client_id)
             .map(|(connection, _)| *connection)
     }
 
     pub fn group_online(&self, group: &str) -> bool {
-        self.tables.read().groups.contains_key(group)
+        self.tables.read().channels_by_group.contains_key(group)
     }
 
     pub fn count(&self) -> usize {
-        self.tables.read().groups.values().map(HashMap::len).sum()
+        self.tables
+            .read()
+            .channels_by_group
+            .values()
+            .map(HashMap::len)
+            .sum()
     }
 }
 
 impl ProducerTables {
     fn forget_unused(&mut self, connection: u64) {
         if !self
-            .groups
+            .channels_by_group
             .values()
             .any(|members| members.contains_key(&connection))
         {
             // A client has a second connection while another member forwards its requests.
-            let groups = &self.groups;
-            self.connection_of_client.retain(|id, (used, user)| {
+            let groups = &self.channels_by_group;
+            self.connection_by_client_id.retain(|id, (used, user)| {
                 if *used != connection {
                     return true;
                 }

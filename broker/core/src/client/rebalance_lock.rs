@@ -31,10 +31,10 @@ const LOCK_BYTES: usize = 192;
 #[derive(Debug)]
 pub struct RebalanceLockManager {
     memory: MemoryPool,
-    groups: Mutex<HashMap<String, HashMap<MessageQueue, QueueLockEntry>>>,
+    locks_by_group: Mutex<HashMap<String, HashMap<MessageQueue, QueueLockEntry>>>,
     /// Locks whose holder has changed since [`Self::take_unlogged`]. `None` unless this broker
     /// writes them to the log. It is locked after `groups`.
-    unlogged_locks: Mutex<Option<BTreeSet<(String, MessageQueue)>>>,
+    locks_pending_state_log: Mutex<Option<BTreeSet<(String, MessageQueue)>>>,
     /// Number of new locks for the log, and how many of them are known to be safe there.
     grant_count: AtomicU64,
     durable_grant_count: AtomicU64,
@@ -54,8 +54,8 @@ impl Default for RebalanceLockManager {
     fn default() -> Self {
         Self {
             memory: MemoryPool::new(MAX_BYTES),
-            groups: Mutex::default(),
-            unlogged_locks: Mutex::default(),
+            locks_by_group: Mutex::default(),
+            locks_pending_state_log: Mutex::default(),
             grant_count: AtomicU64::new(0),
             durable_grant_count: AtomicU64::new(0),
         }
@@ -86,7 +86,7 @@ impl RebalanceLockManager {
         client_id: &str,
         now: Duration,
     ) -> BTreeSet<MessageQueue> {
-        let mut groups = self.groups.lock();
+        let mut groups = self.locks_by_group.lock();
         let locks = match groups.get_mut(group) {
             Some(locks) => locks,
             None => groups.entry(group.to_owned()).or_default(),
@@ -143,7 +143,7 @@ impl RebalanceLockManager {
 
     /// Returns whether the log has to get the change.
     fn note_change(&self, group: &str, queue: &MessageQueue) -> bool {
-        let mut unlogged = self.unlogged_locks.lock();
+        let mut unlogged = self.locks_pending_state_log.lock();
         let added = unlogged
             .as_mut()
             .map(|all| all.insert((group.to_owned(), queue.clone())));
@@ -163,7 +163,7 @@ impl RebalanceLockManager {
         queues: impl IntoIterator<Item = &'q MessageQueue>,
         client_id: &str,
     ) {
-        let mut groups = self.groups.lock();
+        let mut groups = self.locks_by_group.lock();
         let Some(locks) = groups.get_mut(group) else {
             return;
         };
@@ -183,7 +183,7 @@ impl RebalanceLockManager {
 
     /// Whether the group has a lock that has not expired. In 5.x such a group consumes in order.
     pub fn is_locked(&self, group: &str, now: Duration) -> bool {
-        self.groups
+        self.locks_by_group
             .lock()
             .get(group)
             .is_some_and(|locks| locks.values().any(|lock| !lock.is_expired(now)))
@@ -191,7 +191,7 @@ impl RebalanceLockManager {
 
     /// Deletes expired locks, so that old groups use no memory.
     pub fn remove_expired(&self, now: Duration) {
-        self.groups.lock().retain(|group, locks| {
+        self.locks_by_group.lock().retain(|group, locks| {
             for (queue, _) in locks.extract_if(|_, lock| lock.is_expired(now)) {
                 self.note_change(group, &queue);
             }
@@ -213,19 +213,19 @@ impl RebalanceLockManager {
 
     /// Renews all locks, and notes changes from now on.
     pub(crate) fn begin_logging(&self, now: Duration) {
-        let mut groups = self.groups.lock();
+        let mut groups = self.locks_by_group.lock();
         for lock in groups.values_mut().flat_map(HashMap::values_mut) {
             lock.renewed_at = now;
         }
-        *self.unlogged_locks.lock() = Some(BTreeSet::new());
+        *self.locks_pending_state_log.lock() = Some(BTreeSet::new());
     }
 
     pub(crate) fn end_logging(&self) {
-        *self.unlogged_locks.lock() = None;
+        *self.locks_pending_state_log.lock() = None;
     }
 
     pub(crate) fn has_unlogged(&self) -> bool {
-        self.unlogged_locks
+        self.locks_pending_state_log
             .lock()
             .as_ref()
             .is_some_and(|all| !all.is_empty())
@@ -233,8 +233,12 @@ impl RebalanceLockManager {
 
     /// The locks that have changed since the last call.
     pub(crate) fn take_unlogged(&self) -> Vec<QueueLockStateLogRow> {
-        let groups = self.groups.lock();
-        let changed = self.unlogged_locks.lock().as_mut().map(std::mem::take);
+        let groups = self.locks_by_group.lock();
+        let changed = self
+            .locks_pending_state_log
+            .lock()
+            .as_mut()
+            .map(std::mem::take);
         let row = |(group, queue): (String, MessageQueue)| {
             let lock = groups.get(&group).and_then(|locks| locks.get(&queue));
             QueueLockStateLogRow {
@@ -256,7 +260,7 @@ impl RebalanceLockManager {
     /// All locks, for a snapshot.
     pub(crate) fn rows(&self) -> Vec<QueueLockStateLogRow> {
         let mut rows = Vec::new();
-        for (group, locks) in &*self.groups.lock() {
+        for (group, locks) in &*self.locks_by_group.lock() {
             rows.extend(locks.iter().map(|(queue, lock)| QueueLockStateLogRow {
                 group: group.clone(),
                 queue: queue.clone(),
@@ -268,7 +272,7 @@ impl RebalanceLockManager {
 
     /// Applies rows of the log. Those of a snapshot replace all locks.
     pub(crate) fn apply(&self, rows: Vec<QueueLockStateLogRow>, is_snapshot: bool, now: Duration) {
-        let mut groups = self.groups.lock();
+        let mut groups = self.locks_by_group.lock();
         if is_snapshot {
             groups.clear();
         }

@@ -21,22 +21,22 @@ const REGISTRATION_TIME: Duration = Duration::from_secs(2);
 const MAX_ROUTES: usize = 10_000;
 
 /// The gRPC ports that brokers have registered, by their addresses.
-type GrpcPortMap = Arc<BTreeMap<String, u16>>;
+type GrpcPortsByBrokerAddress = Arc<BTreeMap<String, u16>>;
 
 /// A route, and when it was asked for.
-type CachedRoute = (Instant, (Arc<TopicRouteData>, GrpcPortMap));
+type CachedTopicRoute = (Instant, (Arc<TopicRouteData>, GrpcPortsByBrokerAddress));
 
 /// Addresses of brokers for clients outside, by those inside.
-type ExternalAddressMap = Arc<BTreeMap<String, String>>;
+type ExternalBrokerAddressMap = Arc<BTreeMap<String, String>>;
 
 /// Routes of topics, which the broker asks the name servers for on behalf of clients.
 pub struct TopicRouteCache {
     client: RemotingClient,
-    name_servers: Mutex<String>,
-    by_topic: Mutex<HashMap<Box<str>, CachedRoute>>,
+    namesrv_addresses: Mutex<String>,
+    by_topic: Mutex<HashMap<Box<str>, CachedTopicRoute>>,
     /// Routes that were asked for before this time are used only if no name server answers.
-    valid_from: Mutex<Instant>,
-    external_addresses: Mutex<Option<(Instant, ExternalAddressMap)>>,
+    stale_before: Mutex<Instant>,
+    external_addresses: Mutex<Option<(Instant, ExternalBrokerAddressMap)>>,
 }
 
 impl TopicRouteCache {
@@ -44,28 +44,28 @@ impl TopicRouteCache {
     pub fn new(client: RemotingClient, name_servers: &str) -> Self {
         Self {
             client,
-            name_servers: Mutex::new(name_servers.to_owned()),
+            namesrv_addresses: Mutex::new(name_servers.to_owned()),
             by_topic: Mutex::default(),
-            valid_from: Mutex::new(Instant::now()),
+            stale_before: Mutex::new(Instant::now()),
             external_addresses: Mutex::default(),
         }
     }
 
     /// A client for other requests to the same name servers.
     pub fn admin(&self) -> AdminClient {
-        AdminClient::new(self.client.clone(), self.name_servers.lock().clone())
+        AdminClient::new(self.client.clone(), self.namesrv_addresses.lock().clone())
             .with_timeout(TIMEOUT)
     }
 
     /// Asks these name servers from now on, also for the routes that are known.
     pub fn set_name_servers(&self, name_servers: &str) {
-        name_servers.clone_into(&mut self.name_servers.lock());
+        name_servers.clone_into(&mut self.namesrv_addresses.lock());
         self.invalidate();
     }
 
     /// Notes that this broker's group has another master, or none.
     pub fn invalidate(&self) {
-        *self.valid_from.lock() = Instant::now() + REGISTRATION_TIME;
+        *self.stale_before.lock() = Instant::now() + REGISTRATION_TIME;
     }
 
     /// The brokers and queues of a topic; `None` if there is no such topic. If no name server
@@ -75,7 +75,10 @@ impl TopicRouteCache {
     }
 
     /// The same with the gRPC ports of these brokers. Apache's name servers know none.
-    pub async fn grpc_route(&self, topic: &str) -> Option<(Arc<TopicRouteData>, GrpcPortMap)> {
+    pub async fn grpc_route(
+        &self,
+        topic: &str,
+    ) -> Option<(Arc<TopicRouteData>, GrpcPortsByBrokerAddress)> {
         self.recent_route(topic, ROUTE_TTL).await
     }
 
@@ -84,11 +87,11 @@ impl TopicRouteCache {
         &self,
         topic: &str,
         max_age: Duration,
-    ) -> Option<(Arc<TopicRouteData>, GrpcPortMap)> {
+    ) -> Option<(Arc<TopicRouteData>, GrpcPortsByBrokerAddress)> {
         let known = self.by_topic.lock().get(topic).cloned();
         if let Some((asked, route)) = &known
             && asked.elapsed() < max_age
-            && *asked >= *self.valid_from.lock()
+            && *asked >= *self.stale_before.lock()
         {
             return Some(route.clone());
         }
@@ -115,7 +118,7 @@ impl TopicRouteCache {
     async fn fetch(
         &self,
         topic: &str,
-    ) -> Result<Option<(Arc<TopicRouteData>, GrpcPortMap)>, AdminError> {
+    ) -> Result<Option<(Arc<TopicRouteData>, GrpcPortsByBrokerAddress)>, AdminError> {
         let request = RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC)
             .with_ext("topic", topic)
             .with_ext("acceptStandardJsonOnly", "true")
@@ -136,7 +139,7 @@ impl TopicRouteCache {
 
     /// The addresses that clients outside of the brokers' network use instead of those in routes.
     /// If no name server answers, the last known ones are returned.
-    pub async fn external_addresses(&self) -> ExternalAddressMap {
+    pub async fn external_addresses(&self) -> ExternalBrokerAddressMap {
         let known = self.external_addresses.lock().clone();
         if let Some((asked, addresses)) = &known
             && asked.elapsed() < ROUTE_TTL

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use admin::AdminError;
 use protocol::message::{MessageRecordView, property, remove_property, set_property};
-use store::{ConsumeQueue, DiskReservePriority, MessageStore, PutError, PutMessage};
+use store::{AppendPriorityOnFullDisk, ConsumeQueue, MessageStore, PutError, PutMessage};
 
 use crate::metadata::topic::{TRANS_HALF_TOPIC, TopicConfigManager, validate_name};
 use crate::node::stats::BrokerStatsManager;
@@ -163,14 +163,14 @@ pub(super) fn batch_len(sizes: impl Iterator<Item = u32>) -> usize {
 }
 
 /// A message that will be stored.
-pub(super) struct DueMessage<'a> {
+pub(super) struct DueDelayedMessage<'a> {
     topic: &'a str,
     queue_id: i32,
     record: MessageRecordView<'a>,
     properties: Cow<'a, [u8]>,
 }
 
-impl<'a> DueMessage<'a> {
+impl<'a> DueDelayedMessage<'a> {
     /// The same message of a delay level, to wait as a timer message with this `TIMER_OUT_MS`.
     pub(super) fn into_timer_message(mut self, slot_ms: i64) -> Self {
         let properties = self.properties.to_mut();
@@ -216,7 +216,7 @@ pub struct DueMessageDeliverer {
     stats: Arc<BrokerStatsManager>,
     state_log: Arc<StateLog>,
     /// End of the last segment whose deletion has waited for all messages of this delivery.
-    awaited_segment_end: AtomicU64,
+    retention_wait_end_phy_offset: AtomicU64,
 }
 
 impl DueMessageDeliverer {
@@ -231,26 +231,26 @@ impl DueMessageDeliverer {
             topics,
             stats,
             state_log,
-            awaited_segment_end: AtomicU64::new(0),
+            retention_wait_end_phy_offset: AtomicU64::new(0),
         }
     }
 
     /// Notes that the segment that ends here cannot be deleted while any delivery is held up.
     pub(super) fn blocks_retention(&self, segment_end: u64) {
-        self.awaited_segment_end
+        self.retention_wait_end_phy_offset
             .store(segment_end, Ordering::Relaxed);
     }
 
     /// On a full disk, a batch may use the whole reserve only if it helps to free the oldest
     /// segment.
-    fn priority(&self, first: &DueMessage<'_>) -> DiskReservePriority {
+    fn priority(&self, first: &DueDelayedMessage<'_>) -> AppendPriorityOnFullDisk {
         let oldest_end = self.store.min_phy_offset() + self.store.segment_size();
         if first.record.physical_offset.unsigned_abs() < oldest_end
-            || self.awaited_segment_end.load(Ordering::Relaxed) == oldest_end
+            || self.retention_wait_end_phy_offset.load(Ordering::Relaxed) == oldest_end
         {
-            DiskReservePriority::Essential
+            AppendPriorityOnFullDisk::Essential
         } else {
-            DiskReservePriority::FollowUp
+            AppendPriorityOnFullDisk::FollowUp
         }
     }
 
@@ -277,7 +277,7 @@ impl DueMessageDeliverer {
         &self,
         record: MessageRecordView<'a>,
         properties: Cow<'a, [u8]>,
-    ) -> Option<DueMessage<'a>> {
+    ) -> Option<DueDelayedMessage<'a>> {
         let text = |name| text_property(&record, name);
         let topic = text(property::REAL_TOPIC);
         // The topic's name is used for a directory, so it is checked again here.
@@ -304,8 +304,8 @@ impl DueMessageDeliverer {
         queue_id: i32,
         record: MessageRecordView<'a>,
         properties: Cow<'a, [u8]>,
-    ) -> DueMessage<'a> {
-        DueMessage {
+    ) -> DueDelayedMessage<'a> {
+        DueDelayedMessage {
             topic,
             queue_id,
             record,
@@ -317,7 +317,7 @@ impl DueMessageDeliverer {
     /// this log. `progress` includes them.
     pub(super) fn deliver(
         &self,
-        messages: &[DueMessage<'_>],
+        messages: &[DueDelayedMessage<'_>],
         progress: &DelayedDeliveryProgress,
         target: &DueMessageDestination,
     ) -> Result<u64, DueMessageDeliveryError> {
@@ -332,10 +332,11 @@ impl DueMessageDeliverer {
     /// Messages that were stored before one of their batch failed are not sent again.
     fn send(
         &self,
-        messages: &[DueMessage<'_>],
+        messages: &[DueDelayedMessage<'_>],
         others: &dyn EscapeBridge,
     ) -> Result<(), DueMessageDeliveryError> {
-        let position = |message: &DueMessage<'_>| message.record.physical_offset.unsigned_abs();
+        let position =
+            |message: &DueDelayedMessage<'_>| message.record.physical_offset.unsigned_abs();
         let batch = Vec::from_iter(messages.iter().map(position));
         let (escaped, missing) = (self.state_log.escaped(), || EscapeError::MissingOutcome);
         let sent = escaped.send_rest(&batch, missing, |unsent| {
@@ -349,7 +350,7 @@ impl DueMessageDeliverer {
     /// Appends the messages to this log. Returns the end of the last one, or 0 without any.
     pub(super) fn store(
         &self,
-        messages: &[DueMessage<'_>],
+        messages: &[DueDelayedMessage<'_>],
         progress: Option<&DelayedDeliveryProgress>,
     ) -> Result<u64, DueMessageDeliveryError> {
         match self.append(messages, progress) {
@@ -377,13 +378,13 @@ impl DueMessageDeliverer {
 
     fn append(
         &self,
-        messages: &[DueMessage<'_>],
+        messages: &[DueDelayedMessage<'_>],
         progress: Option<&DelayedDeliveryProgress>,
     ) -> Result<u64, DueMessageDeliveryError> {
         if messages.is_empty() {
             return Ok(0);
         }
-        let queue = |message: &DueMessage<'_>| {
+        let queue = |message: &DueDelayedMessage<'_>| {
             let topic = self.topics.get(message.topic);
             let queue_id = topic.map_or(message.queue_id, |t| t.queue_now(message.queue_id));
             self.store.queue(message.topic, queue_id)
@@ -401,7 +402,7 @@ impl DueMessageDeliverer {
         let priority = self.priority(&messages[0]);
         let appended = match progress {
             Some(progress) => {
-                let source = |m: &DueMessage<'_>| m.record.physical_offset.unsigned_abs();
+                let source = |m: &DueDelayedMessage<'_>| m.record.physical_offset.unsigned_abs();
                 let sources = messages.iter().map(source).collect();
                 self.state_log
                     .append_delivery(priority, &puts, sources, progress)?
@@ -410,8 +411,9 @@ impl DueMessageDeliverer {
         };
         self.store.drive();
         let stored: Vec<_> = messages.iter().zip(&appended.records).collect();
-        let of_same_topic =
-            |a: &(&DueMessage<'_>, _), b: &(&DueMessage<'_>, _)| a.0.topic == b.0.topic;
+        let of_same_topic = |a: &(&DueDelayedMessage<'_>, _), b: &(&DueDelayedMessage<'_>, _)| {
+            a.0.topic == b.0.topic
+        };
         for stored in stored.chunk_by(of_same_topic) {
             let topic = self.stats.topic(stored[0].0.topic);
             let bytes = stored

@@ -26,7 +26,7 @@ use protocol::body::{DataVersion, DelayOffsetSerializeWrapper};
 use protocol::json;
 use protocol::message::{MAX_PROPERTIES, MessageRecordView};
 use runtime::sync::Mutex;
-use store::{Clock, DiskReservePriority, DispatchedMessage, MessageStore, ReadError};
+use store::{AppendPriorityOnFullDisk, Clock, DispatchedMessage, MessageStore, ReadError};
 
 use super::delivery::{
     BATCH_MESSAGES, DueMessageDeliverer, DueMessageDeliveryError, DueMessageDestination, batch_len,
@@ -36,7 +36,7 @@ use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::offset::push_integer_map;
 use crate::metadata::topic::SCHEDULE_TOPIC;
-use crate::service::{CLOCK_CHECK_INTERVAL, NextServiceStep, Service, ServiceSignal};
+use crate::service::{CLOCK_CHECK_INTERVAL, Service, ServiceNextStepSchedule, ServiceWakeupSignal};
 use crate::state_log::DelayedDeliveryProgress;
 
 /// Smaller differences are not corrected. A message may be slightly newer than the last reading of
@@ -88,14 +88,14 @@ pub fn queue_of_level(level: i32) -> i32 {
     level - 1
 }
 
-type DelayOffsets = BTreeMap<i32, i64>;
+type QueueOffsetsByDelayLevel = BTreeMap<i32, i64>;
 
 /// The messages of a delay level that are not delivered yet.
 pub struct DelayLevelBacklog {
     pub level: i32,
     /// The queue offset of the first one.
     pub next_queue_offset: i64,
-    pub messages: i64,
+    pub message_count: i64,
 }
 
 pub struct ScheduleMessageService {
@@ -103,23 +103,23 @@ pub struct ScheduleMessageService {
     clock: Arc<dyn Clock>,
     deliverer: DueMessageDeliverer,
     config_writer: Arc<ConfigFileWriter>,
-    path: PathBuf,
+    offset_file_path: PathBuf,
     persist_interval: Duration,
     levels: DelayLevels,
     /// `timerPrecisionMs`; `None` if there are no timer messages.
     timer_precision_ms: Option<i64>,
     /// Messages below this position become timer messages.
-    expiring_log_end: AtomicU64,
+    expiring_below_phy_offset: AtomicU64,
     progress: Mutex<DelayLevelProgress>,
-    signal: Arc<ServiceSignal>,
+    signal: Arc<ServiceWakeupSignal>,
 }
 
 #[derive(Debug, Default)]
 struct DelayLevelProgress {
-    offsets: DelayOffsets,
+    offsets: QueueOffsetsByDelayLevel,
     /// The offsets up to which delivered messages are visible to consumers. In a dledger group the
     /// others may still be lost.
-    confirmed_offsets: DelayOffsets,
+    confirmed_offsets: QueueOffsetsByDelayLevel,
     /// Delivered messages that are not visible yet: end in the log, level, offset.
     unconfirmed_deliveries: VecDeque<(u64, i32, i64)>,
     /// Incremented when the offsets are replaced. A delivery that began before must not change
@@ -127,7 +127,7 @@ struct DelayLevelProgress {
     generation: u64,
     version: DataVersion,
     /// End of the last delivered message in the log.
-    end_phy_offset: u64,
+    delivered_end_phy_offset: u64,
     dirty: bool,
     /// The offsets come from the state log and are not in the file yet.
     is_only_in_state_log: bool,
@@ -139,15 +139,15 @@ struct DelayLevelProgress {
 struct DelayLevelWorker {
     schedule: Arc<ScheduleMessageService>,
     destination: DueMessageDestination,
-    state: ScheduleWorkerState,
+    state: DelayLevelWorkerState,
 }
 
 impl Service for DelayLevelWorker {
-    fn signal(&self) -> &Arc<ServiceSignal> {
+    fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.schedule.signal
     }
 
-    fn step(&mut self) -> NextServiceStep {
+    fn step(&mut self) -> ServiceNextStepSchedule {
         self.schedule.step(&mut self.state, &self.destination)
     }
 
@@ -158,15 +158,15 @@ impl Service for DelayLevelWorker {
 
 /// What the thread keeps between two calls of [`ScheduleMessageService::step`].
 #[derive(Debug, Default)]
-struct ScheduleWorkerState {
+struct DelayLevelWorkerState {
     /// While the clock is in a level's range, its first message is not due, or the level pauses
     /// after a failure.
     idle_period_by_level: BTreeMap<i32, Range<i64>>,
     clock_rollbacks: BTreeMap<i32, DelayLevelClockRollback>,
     /// When the next checkpoint is taken, on the monotonic clock.
-    persist_at: Option<Duration>,
-    /// [`ScheduleMessageService::expiring_log_end`] in the last round.
-    expiring_log_end: u64,
+    next_persist_at: Option<Duration>,
+    /// [`ScheduleMessageService::expiring_below_phy_offset`] in the last round.
+    expiring_below_phy_offset: u64,
 }
 
 /// A message that leaves its level.
@@ -204,11 +204,11 @@ impl ScheduleMessageService {
             store,
             clock,
             config_writer,
-            path,
+            offset_file_path: path,
             persist_interval: Duration::from_millis(persist_interval_ms.unsigned_abs()),
             levels,
             timer_precision_ms: None,
-            expiring_log_end: AtomicU64::new(0),
+            expiring_below_phy_offset: AtomicU64::new(0),
             progress: Mutex::new(DelayLevelProgress {
                 confirmed_offsets: wrapper.offset_table.clone(),
                 offsets: wrapper.offset_table,
@@ -263,13 +263,13 @@ impl ScheduleMessageService {
         DelayLevelWorker {
             schedule: Arc::clone(self),
             destination,
-            state: ScheduleWorkerState::default(),
+            state: DelayLevelWorkerState::default(),
         }
     }
 
     /// Saves the offsets when their messages are on disk. Blocks.
     pub fn persist(&self) {
-        let end = self.progress.lock().end_phy_offset;
+        let end = self.progress.lock().delivered_end_phy_offset;
         if self.store.flushed_offset() >= end || self.store.wait_flushed(end, FLUSH_TIMEOUT) {
             self.take_checkpoint();
             self.save_checkpoint();
@@ -294,7 +294,7 @@ impl ScheduleMessageService {
             delivered.mark_visible(self.store.confirm_offset());
             (
                 delivered.confirmed_offsets.clone(),
-                delivered.end_phy_offset,
+                delivered.delivered_end_phy_offset,
             )
         };
         let bytes: Result<usize, ReadError> = (1..=self.levels.max())
@@ -310,9 +310,10 @@ impl ScheduleMessageService {
             return self.store.wait_flushed(end, FLUSH_TIMEOUT);
         }
         // A part of the copies would free nothing, and take the room that consumers need.
-        let priority = DiskReservePriority::Essential;
+        let priority = AppendPriorityOnFullDisk::Essential;
         if self.store.check_writable(priority, || bytes).is_ok() {
-            self.expiring_log_end.store(log_end, Ordering::Relaxed);
+            self.expiring_below_phy_offset
+                .store(log_end, Ordering::Relaxed);
             self.signal.wake();
         }
         false
@@ -356,7 +357,7 @@ impl ScheduleMessageService {
     }
 
     /// Replaces the table by that of the state log.
-    pub fn apply_logged(&self, offsets: &DelayOffsets) {
+    pub fn apply_logged(&self, offsets: &QueueOffsetsByDelayLevel) {
         let mut delivered = self.progress.lock();
         if delivered.offsets != *offsets || delivered.confirmed_offsets != *offsets {
             delivered.replace(offsets.clone());
@@ -369,7 +370,7 @@ impl ScheduleMessageService {
         let mut delivered = self.progress.lock();
         if std::mem::take(&mut delivered.is_only_in_state_log) {
             self.config_writer
-                .save(self.path.clone(), delivered.encode());
+                .save(self.offset_file_path.clone(), delivered.encode());
         }
     }
 
@@ -382,7 +383,7 @@ impl ScheduleMessageService {
         delivered.replace(wrapper.offset_table);
         delivered.version = wrapper.data_version.unwrap_or_default();
         self.config_writer
-            .save(self.path.clone(), delivered.encode());
+            .save(self.offset_file_path.clone(), delivered.encode());
     }
 
     /// Copies offsets back from a slave (45). The higher offset is kept.
@@ -400,7 +401,7 @@ impl ScheduleMessageService {
             delivered.version = version;
         }
         self.config_writer
-            .save(self.path.clone(), delivered.encode());
+            .save(self.offset_file_path.clone(), delivered.encode());
     }
 
     /// `(level, delivered offset, highest offset)` of every level that was ever used, for the
@@ -426,7 +427,7 @@ impl ScheduleMessageService {
             (end > 0).then(|| DelayLevelBacklog {
                 level,
                 next_queue_offset,
-                messages: (end - next_queue_offset).max(0),
+                message_count: (end - next_queue_offset).max(0),
             })
         };
         (1..=self.levels.max()).filter_map(of_level).collect()
@@ -438,7 +439,8 @@ impl ScheduleMessageService {
             delivered.mark_visible(self.store.confirm_offset());
             delivered.dirty = !delivered.unconfirmed_deliveries.is_empty();
             delivered.version.next_version(self.clock.now_ms());
-            delivered.pending_checkpoint = Some((delivered.end_phy_offset, delivered.encode()));
+            delivered.pending_checkpoint =
+                Some((delivered.delivered_end_phy_offset, delivered.encode()));
         }
     }
 
@@ -447,7 +449,7 @@ impl ScheduleMessageService {
         let checkpoint = &mut self.progress.lock().pending_checkpoint;
         if let Some((_, text)) = checkpoint.take_if(|(end, _)| *end <= self.store.flushed_offset())
         {
-            self.config_writer.save(self.path.clone(), text);
+            self.config_writer.save(self.offset_file_path.clone(), text);
         }
         checkpoint.is_some()
     }
@@ -465,16 +467,16 @@ impl ScheduleMessageService {
     /// Delivers a batch of each level and saves the offsets.
     fn step(
         &self,
-        work: &mut ScheduleWorkerState,
+        work: &mut DelayLevelWorkerState,
         target: &DueMessageDestination,
-    ) -> NextServiceStep {
-        let ScheduleWorkerState {
+    ) -> ServiceNextStepSchedule {
+        let DelayLevelWorkerState {
             idle_period_by_level,
             clock_rollbacks,
-            persist_at,
-            expiring_log_end,
+            next_persist_at: persist_at,
+            expiring_below_phy_offset: expiring_log_end,
         } = work;
-        let expiring = self.expiring_log_end.load(Ordering::Relaxed);
+        let expiring = self.expiring_below_phy_offset.load(Ordering::Relaxed);
         if std::mem::replace(expiring_log_end, expiring) != expiring {
             idle_period_by_level.clear();
         }
@@ -491,10 +493,10 @@ impl ScheduleMessageService {
             }
             idle_period_by_level.remove(&level);
             match self.deliver_level(level, now, clock_rollbacks, target) {
-                Ok(NextServiceStep::At(at)) => {
+                Ok(ServiceNextStepSchedule::At(at)) => {
                     idle_period_by_level.insert(level, now..at);
                 }
-                Ok(next) => again |= next == NextServiceStep::Again,
+                Ok(next) => again |= next == ServiceNextStepSchedule::Again,
                 Err(failure) => {
                     tracing::warn!(level, %failure, "cannot deliver delayed messages; will try again");
                     idle_period_by_level.insert(level, now..now + millis(failure.retry_delay()));
@@ -521,13 +523,15 @@ impl ScheduleMessageService {
             .chain(save_at)
             .min()
         {
-            _ if again => NextServiceStep::Again,
+            _ if again => ServiceNextStepSchedule::Again,
             // Not `At`, because a step has to notice when the clock is set back.
             Some(at) => {
                 let rest = u64::try_from(at - self.clock.now_ms()).unwrap_or(0);
-                NextServiceStep::After(Duration::from_millis(rest).min(CLOCK_CHECK_INTERVAL))
+                ServiceNextStepSchedule::After(
+                    Duration::from_millis(rest).min(CLOCK_CHECK_INTERVAL),
+                )
             }
-            None => NextServiceStep::Idle,
+            None => ServiceNextStepSchedule::Idle,
         }
     }
 
@@ -538,10 +542,10 @@ impl ScheduleMessageService {
         now: i64,
         set_back: &mut BTreeMap<i32, DelayLevelClockRollback>,
         target: &DueMessageDestination,
-    ) -> Result<NextServiceStep, DueMessageDeliveryError> {
+    ) -> Result<ServiceNextStepSchedule, DueMessageDeliveryError> {
         let queue_id = queue_of_level(level);
         let Some(queue) = self.store.find_queue(SCHEDULE_TOPIC, queue_id) else {
-            return Ok(NextServiceStep::Idle);
+            return Ok(ServiceNextStepSchedule::Idle);
         };
         let (mut offset, generation) = {
             let delivered = self.progress.lock();
@@ -557,9 +561,9 @@ impl ScheduleMessageService {
                 .query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES)?;
         let mut due: Vec<DelayedMessageRef> = Vec::new();
         let mut next = if units.is_empty() {
-            NextServiceStep::Idle
+            ServiceNextStepSchedule::Idle
         } else {
-            NextServiceStep::Again
+            ServiceNextStepSchedule::Again
         };
         for (at, (phy_offset, size, due_at)) in (offset..).zip(units) {
             let due_at =
@@ -571,7 +575,7 @@ impl ScheduleMessageService {
                 (is_early && is_own_log).then(|| self.timer_slot(phy_offset_and_size.0, due_at));
             let timer_due_ms = timer_slot.transpose()?.flatten();
             if is_early && timer_due_ms.is_none() {
-                next = NextServiceStep::At(due_at);
+                next = ServiceNextStepSchedule::At(due_at);
                 break;
             }
             if !self
@@ -579,7 +583,7 @@ impl ScheduleMessageService {
                 .is_visible(phy_offset_and_size.0, phy_offset_and_size.1)
             {
                 // It is in its queue, but not visible yet. Its arrival will wake this thread.
-                next = NextServiceStep::Idle;
+                next = ServiceNextStepSchedule::Idle;
                 break;
             }
             due.push(DelayedMessageRef {
@@ -593,22 +597,22 @@ impl ScheduleMessageService {
         let fit = batch_len(due.iter().map(|message| message.phy_offset_and_size.1));
         if fit < due.len() {
             due.truncate(fit);
-            next = NextServiceStep::Again;
+            next = ServiceNextStepSchedule::Again;
         }
         let count = i64::try_from(due.len()).unwrap_or(0);
         let progress = DelayedDeliveryProgress::of_levels([(level, offset + count)]);
         let end = self.deliver(&due, &progress, target)?;
         self.advance(level, offset + count, end, generation);
-        Ok(if matches!(next, NextServiceStep::At(_)) {
+        Ok(if matches!(next, ServiceNextStepSchedule::At(_)) {
             next
         } else {
-            NextServiceStep::Again
+            ServiceNextStepSchedule::Again
         })
     }
 
     /// The slot of the message at this position, if it must and can become a timer message.
     fn timer_slot(&self, position: u64, due_at: i64) -> Result<Option<i64>, store::ReadError> {
-        let is_expiring = position < self.expiring_log_end.load(Ordering::Relaxed);
+        let is_expiring = position < self.expiring_below_phy_offset.load(Ordering::Relaxed);
         let Some(precision_ms) = self.timer_precision_ms.filter(|_| is_expiring) else {
             return Ok(None);
         };
@@ -694,7 +698,7 @@ impl ScheduleMessageService {
             .push_back((end, level, offset));
         delivered.mark_visible(self.store.confirm_offset());
         delivered.offsets.insert(level, offset);
-        delivered.end_phy_offset = delivered.end_phy_offset.max(end);
+        delivered.delivered_end_phy_offset = delivered.delivered_end_phy_offset.max(end);
         delivered.dirty = true;
     }
 }
@@ -710,12 +714,12 @@ impl DelayLevelProgress {
         }
     }
 
-    fn replace(&mut self, offsets: DelayOffsets) {
+    fn replace(&mut self, offsets: QueueOffsetsByDelayLevel) {
         self.confirmed_offsets.clone_from(&offsets);
         self.offsets = offsets;
         self.unconfirmed_deliveries.clear();
         self.pending_checkpoint = None;
-        self.end_phy_offset = 0;
+        self.delivered_end_phy_offset = 0;
         self.generation += 1;
     }
 

@@ -24,17 +24,17 @@ use protocol::message::{
 };
 use runtime::sync::Mutex;
 use store::{
-    ApacheTimerWheelFiles, Clock, DiskReservePriority, DispatchedMessage, LastShutdown,
+    ApacheTimerWheelFiles, AppendPriorityOnFullDisk, Clock, DispatchedMessage, LastShutdown,
     MessageStore, ReadError, TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM,
-    TIMER_TOPIC, TimerCheckpoint, TimerHandOver, TimerIndex, TimerIndexEntry, TimerProgress,
-    TimerProgressFiles, TimerRecordKind, timer_dir,
+    TIMER_TOPIC, TimerCheckpoint, TimerDeliveryProgress, TimerHandOver, TimerIndex,
+    TimerIndexEntry, TimerProgressFiles, TimerRecordKind, timer_dir,
 };
 
 use super::delivery::{
-    BATCH_MESSAGES, DueMessage, DueMessageDeliverer, DueMessageDeliveryError,
+    BATCH_MESSAGES, DueDelayedMessage, DueMessageDeliverer, DueMessageDeliveryError,
     DueMessageDestination, RETRY_AFTER, batch_len,
 };
-use crate::service::{NextServiceStep, Service, ServiceSignal};
+use crate::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
 use crate::state_log::DelayedDeliveryProgress;
 
 /// The clock of another member may be ahead by this much.
@@ -67,7 +67,7 @@ pub struct TimerSettings {
     /// `timerRollWindowSlot`.
     pub roll_window_slots: i64,
     /// `mappedFileSizeTimerLog`.
-    pub log_file_size: u64,
+    pub timer_log_file_bytes: u64,
     /// `timerRocksDBEnable`: the files of Apache's timer wheel do not say what it has delivered.
     pub rocksdb_enabled: bool,
 }
@@ -81,24 +81,24 @@ pub struct TimerMessageService {
     settings: TimerSettings,
     index: Mutex<Option<TimerIndex>>,
     /// The progress that is visible to consumers: the response to request 60.
-    progress: Mutex<TimerProgress>,
-    inbox: Mutex<TimerWorkerInbox>,
-    signal: Arc<ServiceSignal>,
+    progress: Mutex<TimerDeliveryProgress>,
+    inbox: Mutex<TimerWorkerPendingInputs>,
+    signal: Arc<ServiceWakeupSignal>,
     delivery_lock: Mutex<()>,
 }
 
 /// What other threads have for the next step.
 #[derive(Default)]
-struct TimerWorkerInbox {
+struct TimerWorkerPendingInputs {
     /// Where this broker delivers to; None if another one delivers.
     destination: Option<DueMessageDestination>,
     /// Delivered messages that are not visible yet may have been lost.
     may_have_lost_deliveries: bool,
-    peer_progress: Option<PeerTimerProgress>,
+    peer_progress: Option<PeerBrokerTimerProgress>,
     /// A part of the log that should be deleted but contains waiting messages.
-    expiring_log_range: Option<Range<u64>>,
+    expiring_commit_log_range: Option<Range<u64>>,
     /// Where the timer topic and the log ended before this master accepted its first message.
-    end_at_takeover: Option<TimerTopicEndOffsets>,
+    end_offsets_at_promotion: Option<TimerTopicEndOffsets>,
 }
 
 /// The end of the timer topic and of the log.
@@ -110,8 +110,8 @@ struct TimerTopicEndOffsets {
 
 /// The progress of another member of the group, from its response to request 60.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PeerTimerProgress {
-    pub progress: TimerProgress,
+pub struct PeerBrokerTimerProgress {
+    pub progress: TimerDeliveryProgress,
     /// Position in the log. The progress may be used only when the local log reaches it: otherwise
     /// messages that count as delivered could be lost together with the other member.
     pub required_phy_offset: u64,
@@ -120,9 +120,9 @@ pub struct PeerTimerProgress {
     pub from_master: bool,
 }
 
-impl PeerTimerProgress {
+impl PeerBrokerTimerProgress {
     /// Progress from the state log, which lies behind the messages that it counts.
-    pub fn logged(progress: TimerProgress) -> Self {
+    pub fn logged(progress: TimerDeliveryProgress) -> Self {
         Self {
             progress,
             required_phy_offset: 0,
@@ -135,19 +135,19 @@ impl PeerTimerProgress {
     pub fn decode(response: &[u8], end: u64, from_master: bool) -> Option<Self> {
         let own = response.get(TimerCheckpoint::LEN..).unwrap_or_default();
         if let Some((progress, end)) = own.split_last_chunk::<8>()
-            && progress.len() == TimerProgress::LEN
+            && progress.len() == TimerDeliveryProgress::LEN
         {
             return Some(Self {
-                progress: TimerProgress::decode(progress)?,
+                progress: TimerDeliveryProgress::decode(progress)?,
                 required_phy_offset: u64::from_be_bytes(*end),
                 from_master,
             });
         }
         let checkpoint = TimerCheckpoint::decode(response)?;
-        let progress = TimerProgress {
-            read_time_ms: checkpoint.read_time_ms,
-            queue_offset: checkpoint.queue_offset,
-            ..TimerProgress::default()
+        let progress = TimerDeliveryProgress {
+            read_time_ms: checkpoint.last_read_time_ms,
+            queue_offset: checkpoint.timer_queue_offset,
+            ..TimerDeliveryProgress::default()
         };
         Some(Self {
             progress,
@@ -156,7 +156,7 @@ impl PeerTimerProgress {
         })
     }
 
-    fn is_behind(&self, other: &TimerProgress) -> bool {
+    fn is_behind(&self, other: &TimerDeliveryProgress) -> bool {
         !self.from_master && !self.progress.is_after(other)
     }
 }
@@ -168,18 +168,18 @@ struct TimerWorker {
 }
 
 impl Service for TimerWorker {
-    fn signal(&self) -> &Arc<ServiceSignal> {
+    fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.timers.signal
     }
 
-    fn step(&mut self) -> NextServiceStep {
+    fn step(&mut self) -> ServiceNextStepSchedule {
         let work = match &mut self.state {
             Some(work) => work,
             None => match self.timers.open() {
                 Ok(work) => self.state.insert(work),
                 Err(error) => {
                     tracing::error!(%error, "the timer index cannot be opened, so no timer message is delivered; will try again");
-                    return NextServiceStep::Retry(RETRY_AFTER);
+                    return ServiceNextStepSchedule::Retry(RETRY_AFTER);
                 }
             },
         };
@@ -187,7 +187,7 @@ impl Service for TimerWorker {
             if !matches!(failure, DueMessageDeliveryError::Busy(_)) {
                 tracing::warn!(%failure, "cannot deliver timer messages; will try again");
             }
-            NextServiceStep::Retry(failure.retry_delay())
+            ServiceNextStepSchedule::Retry(failure.retry_delay())
         })
     }
 
@@ -244,7 +244,7 @@ impl TimerMessageService {
             queue_offset: queue.map_or(0, |queue| queue.end_offset()),
             phy_offset: self.store.appended_offset(),
         };
-        self.wake(|inbox| inbox.end_at_takeover = Some(end));
+        self.wake(|inbox| inbox.end_offsets_at_promotion = Some(end));
     }
 
     /// Begins the delivery.
@@ -258,7 +258,7 @@ impl TimerMessageService {
         drop(self.delivery_lock.lock());
     }
 
-    fn wake(&self, change: impl FnOnce(&mut TimerWorkerInbox)) {
+    fn wake(&self, change: impl FnOnce(&mut TimerWorkerPendingInputs)) {
         change(&mut self.inbox.lock());
         self.signal.wake();
     }
@@ -273,7 +273,7 @@ impl TimerMessageService {
 
     /// Uses the progress of another member. While this broker delivers, it waits for the end of
     /// that.
-    pub fn apply_peer_progress(&self, heard: PeerTimerProgress) {
+    pub fn apply_peer_progress(&self, heard: PeerBrokerTimerProgress) {
         self.wake(|inbox| match inbox.peer_progress {
             Some(known) if heard.is_behind(&known.progress) => {}
             _ => inbox.peer_progress = Some(heard),
@@ -324,7 +324,7 @@ impl TimerMessageService {
         }
         // Copies are made only between two slots.
         self.deliverer.blocks_retention(log.end);
-        self.wake(|inbox| inbox.expiring_log_range = Some(log));
+        self.wake(|inbox| inbox.expiring_commit_log_range = Some(log));
         false
     }
 
@@ -335,9 +335,9 @@ impl TimerMessageService {
         }
         let progress = *self.progress.lock();
         let checkpoint = TimerCheckpoint {
-            read_time_ms: progress.read_time_ms,
-            queue_offset: progress.queue_offset,
-            master_queue_offset: progress.queue_offset,
+            last_read_time_ms: progress.read_time_ms,
+            timer_queue_offset: progress.queue_offset,
+            master_timer_queue_offset: progress.queue_offset,
             // A returning master of Apache's takes the progress with the highest counter.
             version_counter: progress.read_time_ms,
             ..TimerCheckpoint::default()
@@ -393,7 +393,7 @@ impl TimerMessageService {
     fn count_deliverable(
         &self,
         units: Vec<TimerIndexEntry>,
-        progress: &TimerProgress,
+        progress: &TimerDeliveryProgress,
     ) -> Result<i64, ReadError> {
         let due_ms = units.first().map_or(0, |unit| unit.due_ms);
         let mut slot = Self::open_slot(due_ms, units, progress);
@@ -491,7 +491,7 @@ impl TimerMessageService {
                     })
                 };
                 let (mut units, read_time_ms) =
-                    upstream_files.read(checkpoint.read_time_ms, &of_record)?;
+                    upstream_files.read(checkpoint.last_read_time_ms, &of_record)?;
                 if let Some(error) = failure.take() {
                     return Err(error.into());
                 }
@@ -508,15 +508,15 @@ impl TimerMessageService {
                     );
                 }
                 // Upstream's `TimerMessageStore.recover` uses the lower of the two offsets, too.
-                let queue_offset = match checkpoint.master_queue_offset {
+                let queue_offset = match checkpoint.master_timer_queue_offset {
                     _ if self.settings.rocksdb_enabled => 0,
-                    0 => checkpoint.queue_offset,
-                    masters => checkpoint.queue_offset.min(masters),
+                    0 => checkpoint.timer_queue_offset,
+                    masters => checkpoint.timer_queue_offset.min(masters),
                 };
-                let progress = TimerProgress {
+                let progress = TimerDeliveryProgress {
                     read_time_ms,
                     queue_offset,
-                    ..TimerProgress::default()
+                    ..TimerDeliveryProgress::default()
                 };
                 files.sync(&progress)?;
                 files.save(&progress)?;
@@ -526,26 +526,26 @@ impl TimerMessageService {
         *self.index.lock() = Some(index);
         *self.progress.lock() = progress;
         Ok(TimerWorkerState {
-            files,
-            upstream_files,
+            progress_files: files,
+            apache_wheel_files: upstream_files,
             progress,
-            end_phy_offset: 0,
+            delivered_end_phy_offset: 0,
             indexed_queue_offset: progress.queue_offset,
             last_indexed_record: None,
-            slot: None,
+            current_slot: None,
             unconfirmed_progress: VecDeque::new(),
             confirmed_progress: (0, progress),
             written_progress: progress,
             pending_checkpoint: None,
-            synced_progress: progress,
-            synced_at: self.clock.monotonic(),
-            peer_progress: TimerProgress::default(),
+            fsynced_progress: progress,
+            fsynced_at: self.clock.monotonic(),
+            peer_progress: TimerDeliveryProgress::default(),
             pending_peer_progress: None,
             destination: None,
-            expiring_entries: VecDeque::new(),
-            last_copy_end: 0,
-            topic_end_at_time: None,
-            truncation_count: None,
+            entries_to_roll: VecDeque::new(),
+            last_rolled_end_phy_offset: 0,
+            timer_topic_max_offset_sample: None,
+            seen_log_truncation_count: None,
         })
     }
 
@@ -564,10 +564,10 @@ impl TimerMessageService {
     fn step(
         &self,
         work: &mut TimerWorkerState,
-    ) -> Result<NextServiceStep, DueMessageDeliveryError> {
+    ) -> Result<ServiceNextStepSchedule, DueMessageDeliveryError> {
         let (target, in_doubt, heard, expiring, begins_at) = {
             let mut inbox = self.inbox.lock();
-            if inbox.destination.is_none() || inbox.end_at_takeover.is_some() {
+            if inbox.destination.is_none() || inbox.end_offsets_at_promotion.is_some() {
                 // The delivery has ended, even if it has begun again since.
                 work.destination = None;
             }
@@ -575,8 +575,8 @@ impl TimerMessageService {
                 inbox.destination.clone(),
                 std::mem::take(&mut inbox.may_have_lost_deliveries),
                 inbox.peer_progress.take_if(|_| work.destination.is_none()),
-                inbox.expiring_log_range.take(),
-                inbox.end_at_takeover.take(),
+                inbox.expiring_commit_log_range.take(),
+                inbox.end_offsets_at_promotion.take(),
             )
         };
         self.check_index(work)?;
@@ -609,26 +609,28 @@ impl TimerMessageService {
         work.destination = target;
         let _delivering = delivers.then(|| self.delivery_lock.lock());
         if delivers && self.inbox.lock().destination.is_none() {
-            return Ok(NextServiceStep::Again);
+            return Ok(ServiceNextStepSchedule::Again);
         }
         let now = self.clock.now_ms();
         if delivers && now < work.progress.read_time_ms {
             // A short wait costs less than a new index on every member.
             if now + MAX_CLOCK_SKEW_MS >= work.progress.read_time_ms {
                 let mut inbox = self.inbox.lock();
-                inbox.expiring_log_range = inbox.expiring_log_range.take().or(expiring);
-                return Ok(NextServiceStep::At(work.progress.read_time_ms));
+                inbox.expiring_commit_log_range =
+                    inbox.expiring_commit_log_range.take().or(expiring);
+                return Ok(ServiceNextStepSchedule::At(work.progress.read_time_ms));
             }
             self.clock_set_back(work, now)?;
         }
         let queue = self.store.find_queue(TIMER_TOPIC, 0);
         let (min, end) = queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
-        let (horizon, complete_until) = *work.topic_end_at_time.get_or_insert((end, now));
+        let (horizon, complete_until) =
+            *work.timer_topic_max_offset_sample.get_or_insert((end, now));
         let more = self.index_arrivals(work, now)?;
-        let mut next = NextServiceStep::Idle;
+        let mut next = ServiceNextStepSchedule::Idle;
         // Otherwise the arrival of the missing records wakes this thread.
         if work.indexed_queue_offset.max(min) >= horizon.min(end) {
-            work.topic_end_at_time = None;
+            work.timer_topic_max_offset_sample = None;
             if let Some(target) = work.destination.clone() {
                 next = self.deliver_due(work, complete_until.min(now), now, &target)?;
             }
@@ -637,28 +639,29 @@ impl TimerMessageService {
             self.deliverer.note_progress(&work.to_log(work.progress));
         }
         if more {
-            next = NextServiceStep::Again;
+            next = ServiceNextStepSchedule::Again;
         }
         // A slot that is being delivered must not be changed, and earlier copies must be in the
         // index first.
-        if is_master && work.slot.is_none() {
-            let is_indexed = !more && self.store.confirm_offset() >= work.last_copy_end;
+        if is_master && work.current_slot.is_none() {
+            let is_indexed =
+                !more && self.store.confirm_offset() >= work.last_rolled_end_phy_offset;
             match expiring {
-                Some(log) if is_indexed && work.expiring_entries.is_empty() => {
+                Some(log) if is_indexed && work.entries_to_roll.is_empty() => {
                     self.plan_copies(work, log)?
                 }
                 _ => {}
             }
-            if !work.expiring_entries.is_empty() {
+            if !work.entries_to_roll.is_empty() {
                 self.copy_batch(work)?;
-                next = NextServiceStep::Again;
+                next = ServiceNextStepSchedule::Again;
             }
         }
         if let Some(sync_at) = self.save(work)? {
             let sync_at = now + i64::try_from(sync_at.as_millis()).unwrap_or(i64::MAX);
             next = match next {
-                NextServiceStep::Idle => NextServiceStep::At(sync_at),
-                NextServiceStep::At(at) => NextServiceStep::At(at.min(sync_at)),
+                ServiceNextStepSchedule::Idle => ServiceNextStepSchedule::At(sync_at),
+                ServiceNextStepSchedule::At(at) => ServiceNextStepSchedule::At(at.min(sync_at)),
                 sooner => sooner,
             };
         }
@@ -667,7 +670,7 @@ impl TimerMessageService {
 
     /// Uses the progress of the master. This log is a copy of the master's log.
     fn sync_from_master(&self, work: &mut TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
-        let progress = TimerProgress {
+        let progress = TimerDeliveryProgress {
             queue_offset: work
                 .peer_progress
                 .queue_offset
@@ -690,7 +693,7 @@ impl TimerMessageService {
     /// messages that they have replaced, and name positions that other records have now.
     fn check_index(&self, work: &mut TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
         let truncations = Some(self.store.truncation_count());
-        if work.truncation_count == truncations {
+        if work.seen_log_truncation_count == truncations {
             return Ok(());
         }
         let store = &self.store;
@@ -698,8 +701,8 @@ impl TimerMessageService {
         let end = store.appended_offset();
         work.unconfirmed_progress
             .retain(|(needed, _)| *needed <= end);
-        (work.end_phy_offset, work.confirmed_progress.0) = (
-            work.end_phy_offset.min(end),
+        (work.delivered_end_phy_offset, work.confirmed_progress.0) = (
+            work.delivered_end_phy_offset.min(end),
             work.confirmed_progress.0.min(end),
         );
         let is_lost = |unit: &TimerIndexEntry| {
@@ -720,7 +723,7 @@ impl TimerMessageService {
         {
             self.rebuild_index(work, work.progress)?;
         }
-        work.truncation_count = truncations;
+        work.seen_log_truncation_count = truncations;
         Ok(())
     }
 
@@ -729,28 +732,31 @@ impl TimerMessageService {
     fn rebuild_index(
         &self,
         work: &mut TimerWorkerState,
-        delivered: TimerProgress,
+        delivered: TimerDeliveryProgress,
     ) -> Result<(), DueMessageDeliveryError> {
         tracing::warn!("the timer index does not fit the log: the timer topic is read again");
-        if work.peer_progress == TimerProgress::default() {
+        if work.peer_progress == TimerDeliveryProgress::default() {
             work.peer_progress = delivered;
         }
-        let progress = TimerProgress {
+        let progress = TimerDeliveryProgress {
             queue_offset: 0,
             ..delivered
         };
         // From now on the files must not count any record as indexed.
         self.with_index(|index| {
-            work.files.sync(&progress)?;
-            work.files.save(&progress)?;
+            work.progress_files.sync(&progress)?;
+            work.progress_files.save(&progress)?;
             *self.progress.lock() = progress;
             index.clear()
         })?;
-        (work.end_phy_offset, work.last_copy_end) = (0, 0);
+        (
+            work.delivered_end_phy_offset,
+            work.last_rolled_end_phy_offset,
+        ) = (0, 0);
         (
             work.confirmed_progress,
             work.written_progress,
-            work.synced_progress,
+            work.fsynced_progress,
         ) = ((0, progress), progress, progress);
         self.resume_from(work, progress)
     }
@@ -759,7 +765,7 @@ impl TimerMessageService {
     fn resume_from(
         &self,
         work: &mut TimerWorkerState,
-        progress: TimerProgress,
+        progress: TimerDeliveryProgress,
     ) -> Result<(), DueMessageDeliveryError> {
         let dir = timer_dir(&self.root);
         self.with_index(|index| {
@@ -769,12 +775,12 @@ impl TimerMessageService {
         work.unconfirmed_progress.clear();
         if progress != work.confirmed_progress.1 {
             work.unconfirmed_progress
-                .push_back((work.end_phy_offset, progress));
+                .push_back((work.delivered_end_phy_offset, progress));
         }
         work.pending_checkpoint = None;
-        work.slot = None;
-        work.topic_end_at_time = None;
-        work.expiring_entries.clear();
+        work.current_slot = None;
+        work.timer_topic_max_offset_sample = None;
+        work.entries_to_roll.clear();
         work.progress = progress;
         work.indexed_queue_offset = work.indexed_queue_offset.min(progress.queue_offset);
         work.last_indexed_record = None;
@@ -882,7 +888,7 @@ impl TimerMessageService {
             Some(_) => cursor,
             None => cursor.min(work.peer_progress.queue_offset),
         };
-        let progress = TimerProgress {
+        let progress = TimerDeliveryProgress {
             queue_offset: queue_offset.max(work.progress.queue_offset),
             ..work.progress
         };
@@ -905,7 +911,7 @@ impl TimerMessageService {
         &self,
         records: &[(TimerRecordKind, &'a [u8])],
         now: i64,
-    ) -> Result<Vec<DueMessage<'a>>, ReadError> {
+    ) -> Result<Vec<DueDelayedMessage<'a>>, ReadError> {
         let mut cancellations = TimerCancellations::default();
         let mut messages = Vec::with_capacity(records.len());
         for (kind, record) in records {
@@ -954,24 +960,24 @@ impl TimerMessageService {
         complete_until: i64,
         now: i64,
         target: &DueMessageDestination,
-    ) -> Result<NextServiceStep, DueMessageDeliveryError> {
+    ) -> Result<ServiceNextStepSchedule, DueMessageDeliveryError> {
         let precision = self.settings.precision_ms;
         // A slot is delivered when the next one begins, so no message is early.
         let until = complete_until - precision;
-        let mut slot = match work.slot.take() {
+        let mut slot = match work.current_slot.take() {
             Some(slot) => slot,
             None => match self.with_index(|index| index.take_due(until))? {
                 Some((due_ms, units)) => Self::open_slot(due_ms, units, &work.progress),
                 None => {
                     let next = self.with_index(|index| Ok(index.next()))?;
-                    return Ok(next.map_or(NextServiceStep::Idle, |next| {
-                        NextServiceStep::At(next + precision)
+                    return Ok(next.map_or(ServiceNextStepSchedule::Idle, |next| {
+                        ServiceNextStepSchedule::At(next + precision)
                     }));
                 }
             },
         };
         if let Err(error) = self.read_cancellations(&mut slot) {
-            work.slot = Some(slot);
+            work.current_slot = Some(slot);
             return Err(error.into());
         }
         let count = batch_len(
@@ -985,7 +991,7 @@ impl TimerMessageService {
                 None => (slot.due_ms + precision, 0),
             };
         let progress = if read_time_ms >= work.progress.read_time_ms {
-            TimerProgress {
+            TimerDeliveryProgress {
                 read_time_ms,
                 delivered_phy_offset,
                 ..work.progress
@@ -999,21 +1005,25 @@ impl TimerMessageService {
             work.advance(end, progress);
         }
         if slot.delivered_count < slot.entries.len() {
-            work.slot = Some(slot);
+            work.current_slot = Some(slot);
         }
-        delivered.map(|_| NextServiceStep::Again)
+        delivered.map(|_| ServiceNextStepSchedule::Again)
     }
 
     /// Finds the messages of a slot that must not be delivered: recalled messages and old copies.
     fn read_cancellations(&self, slot: &mut TimerSlot) -> Result<(), ReadError> {
-        self.for_each_record(slot.unread_cancellations.iter(), |record| {
+        self.for_each_record(slot.unread_cancellation_entries.iter(), |record| {
             slot.cancellations.add(record.properties);
         })?;
-        slot.unread_cancellations = Vec::new();
+        slot.unread_cancellation_entries = Vec::new();
         Ok(())
     }
 
-    fn open_slot(due_ms: i64, units: Vec<TimerIndexEntry>, progress: &TimerProgress) -> TimerSlot {
+    fn open_slot(
+        due_ms: i64,
+        units: Vec<TimerIndexEntry>,
+        progress: &TimerDeliveryProgress,
+    ) -> TimerSlot {
         let has_rolled = units
             .iter()
             .any(|unit| unit.kind == TimerRecordKind::Rolled);
@@ -1028,7 +1038,7 @@ impl TimerMessageService {
             entries: units.into_iter().filter(is_open).collect(),
             delivered_count: 0,
             cancellations: TimerCancellations::default(),
-            unread_cancellations,
+            unread_cancellation_entries: unread_cancellations,
         }
     }
 
@@ -1075,7 +1085,7 @@ impl TimerMessageService {
         &self,
         record: MessageRecordView<'a>,
         now: i64,
-    ) -> Result<Option<DueMessage<'a>>, ReadError> {
+    ) -> Result<Option<DueDelayedMessage<'a>>, ReadError> {
         if self.settings.rocksdb_enabled && self.is_superseded(&record)? {
             return Ok(None);
         }
@@ -1102,7 +1112,7 @@ impl TimerMessageService {
         let bytes = units.iter().map(|unit| unit.size as usize).sum();
         if let Err(error) = self
             .store
-            .check_writable(DiskReservePriority::Essential, || bytes)
+            .check_writable(AppendPriorityOnFullDisk::Essential, || bytes)
         {
             // A part of the copies would free nothing, and take the room that consumers need.
             tracing::error!(bytes, %error, "no room to copy timer messages out of the oldest commit log file: enlarge the volume");
@@ -1113,22 +1123,17 @@ impl TimerMessageService {
             messages = units.len(),
             "waiting messages are copied out of a commit log file, so that it can be deleted"
         );
-        work.expiring_entries = units.into();
+        work.entries_to_roll = units.into();
         Ok(())
     }
 
     /// Copies one batch of these messages to the end of the log.
     fn copy_batch(&self, work: &mut TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
         let progress = work.progress;
-        work.expiring_entries
+        work.entries_to_roll
             .retain(|unit| !progress.is_delivered(unit.due_ms, unit.phy_offset));
-        let count = batch_len(work.expiring_entries.iter().map(|unit| unit.size));
-        let places: Vec<_> = work
-            .expiring_entries
-            .iter()
-            .take(count)
-            .map(place)
-            .collect();
+        let count = batch_len(work.entries_to_roll.iter().map(|unit| unit.size));
+        let places: Vec<_> = work.entries_to_roll.iter().take(count).map(place).collect();
         let mut bytes = Vec::new();
         let records = self.store.read_records(&places, &mut bytes)?;
         let mut copies = Vec::with_capacity(records.len());
@@ -1160,8 +1165,8 @@ impl TimerMessageService {
             ));
         }
         let end = self.deliverer.store(&copies, None)?;
-        work.expiring_entries.drain(..count);
-        work.last_copy_end = work.last_copy_end.max(end);
+        work.entries_to_roll.drain(..count);
+        work.last_rolled_end_phy_offset = work.last_rolled_end_phy_offset.max(end);
         Ok(())
     }
 
@@ -1174,16 +1179,16 @@ impl TimerMessageService {
         work.settle(self.store.confirm_offset());
         let (_, settled) = work.confirmed_progress;
         if settled != work.written_progress {
-            work.files
+            work.progress_files
                 .save(&settled)
                 .map_err(DueMessageDeliveryError::TimerProgress)?;
             work.written_progress = settled;
             *self.progress.lock() = settled;
         }
-        if settled == work.synced_progress {
+        if settled == work.fsynced_progress {
             return Ok((!work.unconfirmed_progress.is_empty()).then_some(PROGRESS_POLL_INTERVAL));
         }
-        let since = self.clock.monotonic().saturating_sub(work.synced_at);
+        let since = self.clock.monotonic().saturating_sub(work.fsynced_at);
         if since < SYNC_INTERVAL {
             return Ok(Some(SYNC_INTERVAL - since));
         }
@@ -1202,16 +1207,16 @@ impl TimerMessageService {
     fn sync(
         &self,
         work: &mut TimerWorkerState,
-        settled: TimerProgress,
+        settled: TimerDeliveryProgress,
     ) -> Result<(), DueMessageDeliveryError> {
         self.with_index(TimerIndex::sync)?;
-        work.files
+        work.progress_files
             .sync(&settled)
             .map_err(DueMessageDeliveryError::TimerProgress)?;
         self.with_index(|index| index.delete_files_before(settled.read_time_ms))?;
         work.pending_checkpoint = None;
-        work.synced_progress = settled;
-        work.synced_at = self.clock.monotonic();
+        work.fsynced_progress = settled;
+        work.fsynced_at = self.clock.monotonic();
         Ok(())
     }
 
@@ -1236,10 +1241,10 @@ impl TimerMessageService {
     fn write_for_upstream(
         &self,
         work: &mut TimerWorkerState,
-        settled: &TimerProgress,
+        settled: &TimerDeliveryProgress,
     ) -> std::io::Result<()> {
         let max = self.store.max_offset(TIMER_TOPIC, 0);
-        if max == 0 && work.upstream_files.checkpoint()?.is_none() {
+        if max == 0 && work.apache_wheel_files.checkpoint()?.is_none() {
             return Ok(());
         }
         let unit = |offset| -> Result<_, ReadError> {
@@ -1252,16 +1257,17 @@ impl TimerMessageService {
             now_ms: self.clock.now_ms(),
             precision_ms: self.settings.precision_ms,
             roll_window_slots: self.settings.roll_window_slots,
-            file_size: self.settings.log_file_size,
-            last_record: unit(settled.queue_offset - 1)?,
+            timer_log_file_size: self.settings.timer_log_file_bytes,
+            last_record_phy_offset_and_size: unit(settled.queue_offset - 1)?,
             end_phy_offset: unit(settled.queue_offset)?.map_or(u64::MAX, |(position, _)| position),
         };
         let index = self.index.lock();
         let Some(index) = &*index else {
             return Ok(());
         };
-        let checkpoint = work.upstream_files.write(index, settled, &with)?;
-        work.files.written_for_upstream(&checkpoint, settled)
+        let checkpoint = work.apache_wheel_files.write(index, settled, &with)?;
+        work.progress_files
+            .written_for_upstream(&checkpoint, settled)
     }
 }
 
@@ -1285,7 +1291,7 @@ struct TimerSlot {
     entries: Vec<TimerIndexEntry>,
     delivered_count: usize,
     cancellations: TimerCancellations,
-    unread_cancellations: Vec<TimerIndexEntry>,
+    unread_cancellation_entries: Vec<TimerIndexEntry>,
 }
 
 /// The real topic of a timer record, and a `UNIQ_KEY`.
@@ -1297,7 +1303,7 @@ struct TimerCancellations {
     recalled: HashSet<TimerMessageKey>,
     /// The highest `TIMER_ROLL_TIMES` of each message. Upstream copies a message that waits for a
     /// long time; only the last copy is delivered.
-    max_roll_times: HashMap<TimerMessageKey, i64>,
+    max_roll_times_by_message: HashMap<TimerMessageKey, i64>,
 }
 
 impl TimerCancellations {
@@ -1312,13 +1318,13 @@ impl TimerCancellations {
             let key = key.strip_prefix(&*[&*topic, b"+"].concat()).unwrap_or(&key);
             self.recalled.insert((topic, key.to_vec()));
         } else if let Some(key) = Self::key(properties, property::UNIQ_KEY) {
-            let times = self.max_roll_times.entry(key).or_default();
+            let times = self.max_roll_times_by_message.entry(key).or_default();
             *times = (*times).max(roll_times(properties));
         }
     }
 
     fn is_empty(&self) -> bool {
-        self.recalled.is_empty() && self.max_roll_times.is_empty()
+        self.recalled.is_empty() && self.max_roll_times_by_message.is_empty()
     }
 
     fn covers(&self, properties: &[u8]) -> bool {
@@ -1328,7 +1334,7 @@ impl TimerCancellations {
         Self::key(properties, property::UNIQ_KEY).is_some_and(|key| {
             self.recalled.contains(&key)
                 || self
-                    .max_roll_times
+                    .max_roll_times_by_message
                     .get(&key)
                     .is_some_and(|times| roll_times(properties) < *times)
         })
@@ -1337,63 +1343,63 @@ impl TimerCancellations {
 
 /// What the thread keeps between two calls of [`TimerMessageService::step`].
 struct TimerWorkerState {
-    files: TimerProgressFiles,
-    upstream_files: ApacheTimerWheelFiles,
+    progress_files: TimerProgressFiles,
+    apache_wheel_files: ApacheTimerWheelFiles,
     /// Includes delivered messages that are not visible yet.
-    progress: TimerProgress,
+    progress: TimerDeliveryProgress,
     /// End of the last message in the log that `progress` includes.
-    end_phy_offset: u64,
+    delivered_end_phy_offset: u64,
     /// The timer topic is in the index up to this offset. On a slave this may be ahead of the
     /// master's progress.
     indexed_queue_offset: i64,
     /// Offset and position of the last record in the index. If another record has this offset, the
     /// log was truncated.
     last_indexed_record: Option<(i64, u64)>,
-    slot: Option<TimerSlot>,
+    current_slot: Option<TimerSlot>,
     /// Progress that counts when the log is visible up to the given position.
-    unconfirmed_progress: VecDeque<(u64, TimerProgress)>,
-    confirmed_progress: (u64, TimerProgress),
-    written_progress: TimerProgress,
+    unconfirmed_progress: VecDeque<(u64, TimerDeliveryProgress)>,
+    confirmed_progress: (u64, TimerDeliveryProgress),
+    written_progress: TimerDeliveryProgress,
     /// Progress that is synced once the log is on disk up to this position. It is fixed beforehand,
     /// because under steady traffic the newest delivery is never on disk.
-    pending_checkpoint: Option<(u64, TimerProgress)>,
-    synced_progress: TimerProgress,
-    synced_at: Duration,
-    peer_progress: TimerProgress,
+    pending_checkpoint: Option<(u64, TimerDeliveryProgress)>,
+    fsynced_progress: TimerDeliveryProgress,
+    fsynced_at: Duration,
+    peer_progress: TimerDeliveryProgress,
     /// The same, while the local log has not reached it.
-    pending_peer_progress: Option<PeerTimerProgress>,
+    pending_peer_progress: Option<PeerBrokerTimerProgress>,
     /// Where this broker delivers to; None if another one delivers.
     destination: Option<DueMessageDestination>,
     /// Messages to copy out of a file that should be deleted.
-    expiring_entries: VecDeque<TimerIndexEntry>,
+    entries_to_roll: VecDeque<TimerIndexEntry>,
     /// End of the last copy.
-    last_copy_end: u64,
+    last_rolled_end_phy_offset: u64,
     /// The end of the timer topic at some time, and that time. Slots up to that time are delivered
     /// when the index has reached that end, because it then has all their recalls.
-    topic_end_at_time: Option<(i64, i64)>,
+    timer_topic_max_offset_sample: Option<(i64, i64)>,
     /// [`MessageStore::truncation_count`] when the index was last compared with the log.
-    truncation_count: Option<u64>,
+    seen_log_truncation_count: Option<u64>,
 }
 
 impl TimerWorkerState {
-    fn advance(&mut self, end: u64, progress: TimerProgress) {
-        self.end_phy_offset = self.end_phy_offset.max(end);
+    fn advance(&mut self, end: u64, progress: TimerDeliveryProgress) {
+        self.delivered_end_phy_offset = self.delivered_end_phy_offset.max(end);
         if progress == self.progress {
             return;
         }
         self.progress = progress;
         match self.unconfirmed_progress.back_mut() {
-            Some(last) if last.0 == self.end_phy_offset => last.1 = progress,
+            Some(last) if last.0 == self.delivered_end_phy_offset => last.1 = progress,
             _ => self
                 .unconfirmed_progress
-                .push_back((self.end_phy_offset, progress)),
+                .push_back((self.delivered_end_phy_offset, progress)),
         }
     }
 
     /// Progress as the state log gets it. This broker may still be indexing records that the last
     /// master had handled.
-    fn to_log(&self, progress: TimerProgress) -> DelayedDeliveryProgress {
-        DelayedDeliveryProgress::of_timers(TimerProgress {
+    fn to_log(&self, progress: TimerDeliveryProgress) -> DelayedDeliveryProgress {
+        DelayedDeliveryProgress::of_timers(TimerDeliveryProgress {
             queue_offset: progress.queue_offset.max(self.peer_progress.queue_offset),
             ..progress
         })
@@ -1410,7 +1416,7 @@ impl TimerWorkerState {
             );
             self.indexed_queue_offset = self.indexed_queue_offset.min(end.queue_offset);
             self.last_indexed_record = None;
-            self.peer_progress = TimerProgress::default();
+            self.peer_progress = TimerDeliveryProgress::default();
         }
         let mut progress = self.progress;
         for known in [&mut progress, &mut self.peer_progress] {

@@ -5,7 +5,7 @@ pub mod sql92;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use memory::{LongPollMemoryReservation, MemoryBudget, SharedLongPollMemory};
+use memory::{LongPollMemoryReservation, MemoryBudget, SharedLongPollReservation};
 use protocol::message::{find_property, java_string_hash, property};
 use runtime::sync::RwLock;
 use smallvec::SmallVec;
@@ -33,9 +33,9 @@ pub enum SubscriptionFilter {
     /// Those whose tag has one of these hashes, sign-extended.
     Tags(SmallVec<[i64; INLINE_TAGS]>),
     /// The same for a long list, which requests share.
-    ManyTags(Arc<ParsedFilter<TagSet>>),
+    ManyTags(Arc<ParsedFilter<SubscriptionTagSet>>),
     /// Those with exactly one of these tags.
-    ExactTags(Arc<ParsedFilter<TagSet>>),
+    ExactTags(Arc<ParsedFilter<SubscriptionTagSet>>),
     /// Those whose properties meet an SQL92 expression.
     Sql(Arc<ParsedFilter<SqlExpression>>),
 }
@@ -44,7 +44,7 @@ pub enum SubscriptionFilter {
 #[derive(Debug)]
 pub struct ParsedFilter<T> {
     parsed: T,
-    memory: SharedLongPollMemory,
+    memory: SharedLongPollReservation,
 }
 
 /// Why a text is no expression of tags.
@@ -78,7 +78,7 @@ impl SubscriptionFilter {
     /// Clients that pull do this themselves, but gRPC clients leave it to the server.
     pub fn exact(self, expression: &str) -> Self {
         match self {
-            Self::Tags(hashes) => Self::ExactTags(TagSet::parse(hashes, expression)),
+            Self::Tags(hashes) => Self::ExactTags(SubscriptionTagSet::parse(hashes, expression)),
             Self::ManyTags(tags) => Self::ExactTags(tags),
             other => other,
         }
@@ -118,24 +118,24 @@ fn tag_names(expression: &str) -> impl Iterator<Item = &str> {
 
 /// The tags of a subscription.
 #[derive(Debug)]
-pub struct TagSet {
+pub struct SubscriptionTagSet {
     hashes: SmallVec<[i64; INLINE_TAGS]>,
     names: Vec<Box<str>>,
 }
 
-impl TagSet {
+impl SubscriptionTagSet {
     fn parse(hashes: SmallVec<[i64; INLINE_TAGS]>, expression: &str) -> Arc<ParsedFilter<Self>> {
         let names: Vec<Box<str>> = tag_names(expression).map(Box::from).collect();
         let lists = size_of::<i64>() * hashes.capacity() + size_of::<Box<str>>() * names.capacity();
         let bytes = lists + ALLOCATION_BYTES * names.len() + expression.len();
         Arc::new(ParsedFilter {
             parsed: Self { hashes, names },
-            memory: SharedLongPollMemory::new(bytes),
+            memory: SharedLongPollReservation::new(bytes),
         })
     }
 }
 
-impl store::PropertyFilter for TagSet {
+impl store::PropertyFilter for SubscriptionTagSet {
     fn matches(&self, properties: &[u8]) -> bool {
         find_property(properties, property::TAGS)
             .is_some_and(|tag| self.names.iter().any(|name| name.as_bytes() == tag))
@@ -156,19 +156,19 @@ pub struct FilterCache {
 
 #[derive(Debug, Default)]
 struct CachedFilters {
-    tags: HashMap<Box<str>, Arc<ParsedFilter<TagSet>>>,
+    tags: HashMap<Box<str>, Arc<ParsedFilter<SubscriptionTagSet>>>,
     sql: HashMap<Box<str>, Arc<ParsedFilter<SqlExpression>>>,
-    bytes: usize,
+    memory_bytes: usize,
 }
 
 impl CachedFilters {
     /// Counts a new entry, and forgets all others if they leave no room for it.
     fn make_room<T>(&mut self, text: &str, filter: &ParsedFilter<T>) {
         let bytes = text.len() + size_of_val(filter) + filter.memory.bytes();
-        if self.bytes + bytes > MAX_CACHED_BYTES {
+        if self.memory_bytes + bytes > MAX_CACHED_BYTES {
             *self = Self::default();
         }
-        self.bytes += bytes;
+        self.memory_bytes += bytes;
     }
 }
 
@@ -191,7 +191,7 @@ impl FilterCache {
             return Ok(SubscriptionFilter::ManyTags(Arc::clone(known)));
         }
         let tags = match SubscriptionFilter::tags(text)? {
-            SubscriptionFilter::Tags(hashes) => TagSet::parse(hashes, text),
+            SubscriptionFilter::Tags(hashes) => SubscriptionTagSet::parse(hashes, text),
             all => return Ok(all),
         };
         let mut known = self.filters.write();
@@ -213,7 +213,7 @@ impl FilterCache {
                 "a consumer's SQL92 expression goes on behind its end: what begins with this word is ignored"
             );
         }
-        let memory = SharedLongPollMemory::new(parsed.heap_bytes());
+        let memory = SharedLongPollReservation::new(parsed.heap_bytes());
         let expression = Arc::new(ParsedFilter { parsed, memory });
         let mut known = self.filters.write();
         known.make_room(text, &expression);

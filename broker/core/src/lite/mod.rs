@@ -208,7 +208,7 @@ struct LiteClientState {
     /// The attempt that last got messages, and their lite topics.
     last_pop_attempt: (Box<str>, Vec<Arc<str>>),
     /// Changes that may still move offsets. The client gets nothing meanwhile.
-    pending_offset_changes: u32,
+    pending_offset_change_count: u32,
 }
 
 /// The ready list of a group that gets all lite topics.
@@ -223,19 +223,19 @@ struct WildcardReadyLiteTopics {
 struct LiteConsumerGroup {
     clients: BTreeMap<Arc<str>, LiteClientState>,
     /// The clients of each lite topic.
-    subscribers: HashMap<Arc<str>, SmallVec<[Arc<str>; 1]>>,
-    wildcard: Option<WildcardReadyLiteTopics>,
+    client_ids_by_lite_topic: HashMap<Arc<str>, SmallVec<[Arc<str>; 1]>>,
+    wildcard_ready_topics: Option<WildcardReadyLiteTopics>,
 }
 
 impl LiteConsumerGroup {
     /// Calls `wake` with each client whose list gets the name; with an empty id for a wildcard.
     fn mark_ready(&mut self, name: &str, mut wake: impl FnMut(&str)) {
-        if let Some(wildcard) = &mut self.wildcard
+        if let Some(wildcard) = &mut self.wildcard_ready_topics
             && wildcard.ready.insert(&name.into())
         {
             wake("");
         }
-        let Some((name, ids)) = self.subscribers.get_key_value(name) else {
+        let Some((name, ids)) = self.client_ids_by_lite_topic.get_key_value(name) else {
             return;
         };
         for id in ids {
@@ -248,25 +248,25 @@ impl LiteConsumerGroup {
 }
 
 /// Sorted, so that the same requests always lead to the same log.
-type LiteGroupsByParent = BTreeMap<Box<str>, BTreeMap<Box<str>, LiteConsumerGroup>>;
+type LiteGroupsByParentTopic = BTreeMap<Box<str>, BTreeMap<Box<str>, LiteConsumerGroup>>;
 
 #[derive(Debug, Default)]
 struct LiteSubscriptionTableInner {
-    parents: LiteGroupsByParent,
+    groups_by_parent_topic: LiteGroupsByParentTopic,
     client_count: usize,
     subscription_count: usize,
     eviction_count: usize,
     /// On a master: changes that the state log does not have yet, in their order.
-    unlogged_rows: Vec<LiteSubscriptionStateLogRow>,
+    pending_state_log_rows: Vec<LiteSubscriptionStateLogRow>,
 }
 
 impl LiteSubscriptionTableInner {
     fn group(&self, parent: &str, group: &str) -> Option<&LiteConsumerGroup> {
-        self.parents.get(parent)?.get(group)
+        self.groups_by_parent_topic.get(parent)?.get(group)
     }
 
     fn group_mut(&mut self, parent: &str, group: &str) -> Option<&mut LiteConsumerGroup> {
-        self.parents.get_mut(parent)?.get_mut(group)
+        self.groups_by_parent_topic.get_mut(parent)?.get_mut(group)
     }
 
     fn client(&self, key: LiteClientKey<'_>) -> Option<&LiteClientState> {
@@ -281,24 +281,29 @@ impl LiteSubscriptionTableInner {
     }
 
     fn all_clients(&self) -> impl Iterator<Item = (LiteClientKey<'_>, &LiteClientState)> {
-        self.parents.iter().flat_map(|(parent_topic, groups)| {
-            groups.iter().flat_map(move |(group, members)| {
-                members.clients.iter().map(move |(client_id, state)| {
-                    let key = LiteClientKey {
-                        parent_topic,
-                        group,
-                        client_id,
-                    };
-                    (key, state)
+        self.groups_by_parent_topic
+            .iter()
+            .flat_map(|(parent_topic, groups)| {
+                groups.iter().flat_map(move |(group, members)| {
+                    members.clients.iter().map(move |(client_id, state)| {
+                        let key = LiteClientKey {
+                            parent_topic,
+                            group,
+                            client_id,
+                        };
+                        (key, state)
+                    })
                 })
             })
-        })
     }
 
     /// Adds the client if it is missing.
     fn insert_client(&mut self, key: LiteClientKey<'_>) {
         if self.client(key).is_none() {
-            let groups = self.parents.entry(key.parent_topic.into()).or_default();
+            let groups = self
+                .groups_by_parent_topic
+                .entry(key.parent_topic.into())
+                .or_default();
             let clients = &mut groups.entry(key.group.into()).or_default().clients;
             clients.insert(key.client_id.into(), LiteClientState::default());
             self.client_count += 1;
@@ -310,7 +315,7 @@ impl LiteSubscriptionTableInner {
     }
 
     fn remove_client_if_empty(&mut self, key: LiteClientKey<'_>) -> Option<()> {
-        let groups = self.parents.get_mut(key.parent_topic)?;
+        let groups = self.groups_by_parent_topic.get_mut(key.parent_topic)?;
         let clients = &mut groups.get_mut(key.group)?.clients;
         let client = clients.get(key.client_id)?;
         if client.subscribed_topics.is_empty() && client.evicted_topics.is_empty() {
@@ -321,7 +326,7 @@ impl LiteSubscriptionTableInner {
             groups.remove(key.group);
         }
         if groups.is_empty() {
-            self.parents.remove(key.parent_topic);
+            self.groups_by_parent_topic.remove(key.parent_topic);
         }
         Some(())
     }
@@ -329,11 +334,14 @@ impl LiteSubscriptionTableInner {
     fn apply(&mut self, row: &LiteSubscriptionStateLogRow) -> Option<()> {
         let key = row.key();
         self.insert_client(key);
-        let group = self.parents.get_mut(key.parent_topic)?.get_mut(key.group)?;
+        let group = self
+            .groups_by_parent_topic
+            .get_mut(key.parent_topic)?
+            .get_mut(key.group)?;
         let id = Arc::clone(group.clients.get_key_value(key.client_id)?.0);
         let client = group.clients.get_mut(key.client_id)?;
         for name in &row.lite_topics {
-            let known = group.subscribers.get_key_value(name.as_str());
+            let known = group.client_ids_by_lite_topic.get_key_value(name.as_str());
             let name = known.map_or_else(|| name.as_str().into(), |(name, _)| Arc::clone(name));
             if row.state == LiteSubscriptionState::Evicted {
                 self.eviction_count += usize::from(client.evicted_topics.insert(Arc::clone(&name)));
@@ -344,16 +352,16 @@ impl LiteSubscriptionTableInner {
                 if client.subscribed_topics.insert(Arc::clone(&name)) {
                     self.subscription_count += 1;
                     client.ready.insert(&name);
-                    let ids = group.subscribers.entry(name).or_default();
+                    let ids = group.client_ids_by_lite_topic.entry(name).or_default();
                     ids.push(Arc::clone(&id));
                 }
             } else if client.subscribed_topics.remove(&name) {
                 self.subscription_count -= 1;
                 client.ready.remove(&name);
-                let ids = group.subscribers.get_mut(&name)?;
+                let ids = group.client_ids_by_lite_topic.get_mut(&name)?;
                 ids.retain(|other| *other != id);
                 if ids.is_empty() {
-                    group.subscribers.remove(&name);
+                    group.client_ids_by_lite_topic.remove(&name);
                 }
             }
         }
@@ -364,7 +372,7 @@ impl LiteSubscriptionTableInner {
     fn commit(&mut self, rows: Vec<LiteSubscriptionStateLogRow>) {
         for row in rows {
             self.apply(&row);
-            self.unlogged_rows.push(row);
+            self.pending_state_log_rows.push(row);
         }
     }
 
@@ -453,7 +461,11 @@ impl LiteSubscriptionTableInner {
             let Some(group) = group.filter(|_| action == PartialAdd && rules.is_exclusive) else {
                 continue;
             };
-            let others = group.subscribers.get(name).into_iter().flatten();
+            let others = group
+                .client_ids_by_lite_topic
+                .get(name)
+                .into_iter()
+                .flatten();
             for other in others.filter(|other| ***other != *key.client_id) {
                 let connection = group.clients.get(other).map_or(0, |c| c.connection_id);
                 let has_room = self.eviction_count + taken_over < rules.broker_quota;
@@ -544,7 +556,7 @@ impl LiteSubscriptionTable {
             table.commit(rows);
             if let Some(client) = table.client_mut(key) {
                 client.last_access_at = self.clock.monotonic();
-                client.pending_offset_changes += 1;
+                client.pending_offset_change_count += 1;
                 if connection != 0 {
                     client.connection_id = connection;
                 }
@@ -564,7 +576,8 @@ impl LiteSubscriptionTable {
     /// Must follow each successful [`Self::change`].
     pub fn resume(&self, key: LiteClientKey<'_>, suspended_polls: &PullRequestHoldService) {
         if let Some(client) = self.table.lock().client_mut(key) {
-            client.pending_offset_changes = client.pending_offset_changes.saturating_sub(1);
+            client.pending_offset_change_count =
+                client.pending_offset_change_count.saturating_sub(1);
         }
         self.wake_if_ready(key, suspended_polls);
     }
@@ -614,7 +627,12 @@ impl LiteSubscriptionTable {
                 continue;
             };
             let table = table.get_or_insert_with(|| self.table.lock());
-            for (group, members) in table.parents.get_mut(parent).into_iter().flatten() {
+            for (group, members) in table
+                .groups_by_parent_topic
+                .get_mut(parent)
+                .into_iter()
+                .flatten()
+            {
                 let wake =
                     |client: &str| suspended_polls.wake_pop(&waiting_name(parent, client), group);
                 members.mark_ready(name, wake);
@@ -645,7 +663,7 @@ impl LiteSubscriptionTable {
         suspended_polls: &PullRequestHoldService,
     ) {
         let now = self.clock.monotonic();
-        for (parent_topic, groups) in &mut self.table.lock().parents {
+        for (parent_topic, groups) in &mut self.table.lock().groups_by_parent_topic {
             for (group, members) in groups {
                 for (client_id, state) in &mut members.clients {
                     let key = LiteClientKey {
@@ -660,10 +678,13 @@ impl LiteSubscriptionTable {
                     for name in &state.subscribed_topics {
                         state.ready.insert(name);
                     }
-                    if let Some(wildcard) = &mut members.wildcard {
+                    if let Some(wildcard) = &mut members.wildcard_ready_topics {
                         wildcard.has_begun_initial_scan = false;
                     }
-                    suspended_polls.wake_pop(&key.waiting_name(members.wildcard.is_some()), group);
+                    suspended_polls.wake_pop(
+                        &key.waiting_name(members.wildcard_ready_topics.is_some()),
+                        group,
+                    );
                 }
             }
         }
@@ -707,11 +728,11 @@ impl LiteSubscriptionTable {
                 }
             }
             if !is_wildcard {
-                group.wildcard = None;
+                group.wildcard_ready_topics = None;
                 return Ok(false);
             }
             Ok(!group
-                .wildcard
+                .wildcard_ready_topics
                 .get_or_insert_default()
                 .has_begun_initial_scan)
         })
@@ -722,7 +743,7 @@ impl LiteSubscriptionTable {
     pub fn begin_scan(&self, parent: &str, group: &str) -> bool {
         let mut table = self.table.lock();
         let group = table.group_mut(parent, group);
-        let wildcard = group.and_then(|group| group.wildcard.as_mut());
+        let wildcard = group.and_then(|group| group.wildcard_ready_topics.as_mut());
         wildcard.is_some_and(|list| !std::mem::replace(&mut list.has_begun_initial_scan, true))
     }
 
@@ -731,11 +752,11 @@ impl LiteSubscriptionTable {
         let mut table = self.table.lock();
         let group = table.group_mut(key.parent_topic, key.group)?;
         let client = group.clients.get_mut(key.client_id)?;
-        if client.pending_offset_changes > 0 {
+        if client.pending_offset_change_count > 0 {
             return None;
         }
         let own = client.ready.take();
-        own.or_else(|| group.wildcard.as_mut()?.ready.take())
+        own.or_else(|| group.wildcard_ready_topics.as_mut()?.ready.take())
     }
 
     /// Undoes [`Self::take_ready`], because the pop could not finish with this lite topic.
@@ -744,7 +765,7 @@ impl LiteSubscriptionTable {
         let Some(group) = table.group_mut(key.parent_topic, key.group) else {
             return;
         };
-        if let Some(wildcard) = &mut group.wildcard {
+        if let Some(wildcard) = &mut group.wildcard_ready_topics {
             wildcard.ready.put_back(Arc::clone(&name));
         }
         let client = group.clients.get_mut(key.client_id);
@@ -767,12 +788,15 @@ impl LiteSubscriptionTable {
         let Some(group) = table.group(key.parent_topic, key.group) else {
             return;
         };
-        let ready = match &group.wildcard {
+        let ready = match &group.wildcard_ready_topics {
             Some(wildcard) => Some(&wildcard.ready),
             None => group.clients.get(key.client_id).map(|client| &client.ready),
         };
         if ready.is_some_and(|ready| ready.len() > 0) {
-            suspended_polls.wake_pop(&key.waiting_name(group.wildcard.is_some()), key.group);
+            suspended_polls.wake_pop(
+                &key.waiting_name(group.wildcard_ready_topics.is_some()),
+                key.group,
+            );
         }
     }
 
@@ -789,8 +813,12 @@ impl LiteSubscriptionTable {
     /// Number of entries in all ready lists.
     pub fn ready_len(&self) -> usize {
         let table = self.table.lock();
-        let groups = table.parents.values().flat_map(BTreeMap::values);
-        let shared = groups.filter_map(|group| Some(group.wildcard.as_ref()?.ready.len()));
+        let groups = table
+            .groups_by_parent_topic
+            .values()
+            .flat_map(BTreeMap::values);
+        let shared =
+            groups.filter_map(|group| Some(group.wildcard_ready_topics.as_ref()?.ready.len()));
         let own = table.all_clients().map(|(_, client)| client.ready.len());
         shared.chain(own).sum()
     }
@@ -799,12 +827,21 @@ impl LiteSubscriptionTable {
     pub fn subscribers(&self, parent: &str, name: &str) -> Vec<(String, String)> {
         let table = self.table.lock();
         let mut found = Vec::new();
-        for (group, members) in table.parents.get(parent).into_iter().flatten() {
+        for (group, members) in table
+            .groups_by_parent_topic
+            .get(parent)
+            .into_iter()
+            .flatten()
+        {
             let pair = |id: &Arc<str>| (group.to_string(), id.to_string());
-            if members.wildcard.is_some() {
+            if members.wildcard_ready_topics.is_some() {
                 found.extend(members.clients.keys().map(pair));
             } else {
-                let ids = members.subscribers.get(name).into_iter().flatten();
+                let ids = members
+                    .client_ids_by_lite_topic
+                    .get(name)
+                    .into_iter()
+                    .flatten();
                 found.extend(ids.map(pair));
             }
         }
@@ -814,7 +851,8 @@ impl LiteSubscriptionTable {
     /// Whether a client of the group has subscribed to the lite topic by its name.
     pub fn has_subscriber(&self, parent: &str, group: &str, name: &str) -> bool {
         let table = self.table.lock();
-        (table.group(parent, group)).is_some_and(|group| group.subscribers.contains_key(name))
+        (table.group(parent, group))
+            .is_some_and(|group| group.client_ids_by_lite_topic.contains_key(name))
     }
 
     /// What is known of a client.
@@ -834,18 +872,18 @@ impl LiteSubscriptionTable {
     }
 
     pub(crate) fn has_unlogged(&self) -> bool {
-        !self.table.lock().unlogged_rows.is_empty()
+        !self.table.lock().pending_state_log_rows.is_empty()
     }
 
     pub(crate) fn take_unlogged(&self) -> Vec<LiteSubscriptionStateLogRow> {
-        std::mem::take(&mut self.table.lock().unlogged_rows)
+        std::mem::take(&mut self.table.lock().pending_state_log_rows)
     }
 
     /// The rows of a snapshot. They include the changes that are not logged.
     pub(crate) fn snapshot_rows(&self) -> Vec<LiteSubscriptionStateLogRow> {
         use LiteSubscriptionState::{Evicted, Subscribed};
         let mut table = self.table.lock();
-        table.unlogged_rows.clear();
+        table.pending_state_log_rows.clear();
         let mut rows = Vec::new();
         for (key, client) in table.all_clients() {
             rows.extend(LiteSubscriptionStateLogRow::all(

@@ -188,7 +188,11 @@ fn a_copy_follows_any_changes_and_nothing_is_left_at_the_end() {
                 table.subscription_count,
                 table.eviction_count,
             );
-            assert_eq!((table.parents.len(), counts), (0, (0, 0, 0)), "seed {seed}");
+            assert_eq!(
+                (table.groups_by_parent_topic.len(), counts),
+                (0, (0, 0, 0)),
+                "seed {seed}"
+            );
         }
     }
 }

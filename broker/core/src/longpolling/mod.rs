@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use memory::LongPollMemoryReservation;
 use protocol::SerializeType;
-use protocol::command::OwnedResponseCorrelation;
+use protocol::command::OwnedRequestCorrelationFields;
 use remoting::Connection;
 use runtime::sync::Mutex;
 use smallvec::SmallVec;
@@ -51,12 +51,12 @@ pub struct ValidatedPullRequest {
     /// The queue to read.
     pub queue: Arc<ConsumeQueue>,
     /// The first offset to read.
-    pub offset: i64,
+    pub queue_offset: i64,
     /// The consumer has committed an offset beyond the end of the queue, so it has read messages
     /// that the log lost.
-    pub has_committed_past_end: bool,
+    pub has_committed_past_queue_end: bool,
     /// Most messages of one response.
-    pub max_count: u32,
+    pub max_message_count: u32,
     /// Most bytes of one response.
     pub max_bytes: usize,
     /// The filter of the subscription.
@@ -71,7 +71,7 @@ pub struct ValidatedPullRequest {
     /// The quota of the consumer's user.
     pub user_quota: Option<Arc<QuotaLimiter>>,
     /// Set from its first wait on.
-    pub quota_slots: Option<LongPollQuotaPermits>,
+    pub quota_permits: Option<LongPollQuotaPermits>,
 }
 
 impl ValidatedPullRequest {
@@ -82,15 +82,15 @@ impl ValidatedPullRequest {
 
     /// Counts it as a waiting poll in these quotas, until it is dropped.
     pub fn admit_waiting(&mut self) -> Result<(), QuotaExceeded> {
-        if self.quota_slots.is_none() {
-            self.quota_slots = Some(self.quotas().admit_waiting_poll()?);
+        if self.quota_permits.is_none() {
+            self.quota_permits = Some(self.quotas().admit_waiting_poll()?);
         }
         Ok(())
     }
 
     /// What the response repeats from the request.
-    pub fn reply_key(&self) -> OwnedResponseCorrelation {
-        OwnedResponseCorrelation {
+    pub fn reply_key(&self) -> OwnedRequestCorrelationFields {
+        OwnedRequestCorrelationFields {
             opaque: self.opaque,
             serialize_type: self.serialize_type,
             oneway: false,
@@ -102,8 +102,8 @@ impl ValidatedPullRequest {
         GetMessageRequest {
             topic: self.topic.name(),
             queue_id: self.queue.queue_id(),
-            offset: self.offset,
-            max_count: self.max_count,
+            offset: self.queue_offset,
+            max_count: self.max_message_count,
             max_bytes: self.max_bytes,
             filter: self.filter.as_filter(),
         }
@@ -124,9 +124,9 @@ pub struct SuspendedPull {
 struct SuspendedPullTable {
     next_id: u64,
     /// Looked up for each new message. Clients do not choose the keys, so a fast hash is safe.
-    queues: HashMap<SuspendedPullQueueKey, Vec<SuspendedPull>, foldhash::fast::RandomState>,
+    pulls_by_queue: HashMap<SuspendedPullQueueKey, Vec<SuspendedPull>, foldhash::fast::RandomState>,
     deadlines: BTreeMap<(Instant, u64), SuspendedPullQueueKey>,
-    connections: HashMap<u64, SmallVec<[(u64, SuspendedPullQueueKey); 4]>>,
+    pulls_by_connection_id: HashMap<u64, SmallVec<[(u64, SuspendedPullQueueKey); 4]>>,
 }
 
 /// All waiting pulls.
@@ -136,7 +136,7 @@ pub struct PullRequestHoldService {
     pops: pops::SuspendedPops,
     /// Waiting pulls and pops, see [`POP_COUNT_UNIT`].
     suspended_count: AtomicUsize,
-    earlier_deadline: Notify,
+    earlier_deadline_added: Notify,
 }
 
 fn key(queue: &Arc<ConsumeQueue>) -> SuspendedPullQueueKey {
@@ -166,7 +166,7 @@ impl PullRequestHoldService {
         // its thread sees the count and waits for the lock.
         self.suspended_count.fetch_add(1, Ordering::Relaxed);
         fence(Ordering::SeqCst);
-        if request.queue.max_offset() > request.offset || !connection.is_open() {
+        if request.queue.max_offset() > request.queue_offset || !connection.is_open() {
             self.suspended_count.fetch_sub(1, Ordering::Relaxed);
             return Some(request);
         }
@@ -179,19 +179,23 @@ impl PullRequestHoldService {
             .is_none_or(|((at, _), _)| deadline < *at);
         table.deadlines.insert((deadline, id), queue);
         table
-            .connections
+            .pulls_by_connection_id
             .entry(connection.id())
             .or_default()
             .push((id, queue));
-        table.queues.entry(queue).or_default().push(SuspendedPull {
-            connection: Arc::clone(connection),
-            request,
-            deadline,
-            id,
-        });
+        table
+            .pulls_by_queue
+            .entry(queue)
+            .or_default()
+            .push(SuspendedPull {
+                connection: Arc::clone(connection),
+                request,
+                deadline,
+                id,
+            });
         drop(table);
         if first {
-            self.earlier_deadline.notify_one();
+            self.earlier_deadline_added.notify_one();
         }
         None
     }
@@ -216,24 +220,24 @@ impl PullRequestHoldService {
         let mut table = self.table.lock();
         for arrival in arrivals {
             let queue = key(&arrival.queue);
-            let Some(waiting) = table.queues.get_mut(&queue) else {
+            let Some(waiting) = table.pulls_by_queue.get_mut(&queue) else {
                 continue;
             };
             let before = woken.len();
             let mut at = 0;
             while at < waiting.len() {
                 let job = &mut waiting[at].request;
-                if job.offset <= arrival.queue_offset
+                if job.queue_offset <= arrival.queue_offset
                     && store.matches_arrival(arrival, &job.filter.as_filter())
                 {
                     woken.push(waiting.swap_remove(at));
                 } else {
-                    job.offset += i64::from(job.offset == arrival.queue_offset);
+                    job.queue_offset += i64::from(job.queue_offset == arrival.queue_offset);
                     at += 1;
                 }
             }
             if waiting.is_empty() {
-                table.queues.remove(&queue);
+                table.pulls_by_queue.remove(&queue);
             }
             for suspended in &woken[before..] {
                 table.forget(suspended);
@@ -248,7 +252,7 @@ impl PullRequestHoldService {
     /// deleted.
     pub fn wake_queue(&self, queue: &Arc<ConsumeQueue>) -> Vec<SuspendedPull> {
         let mut table = self.table.lock();
-        let woken = table.queues.remove(&key(queue)).unwrap_or_default();
+        let woken = table.pulls_by_queue.remove(&key(queue)).unwrap_or_default();
         for suspended in &woken {
             table.forget(suspended);
         }
@@ -261,12 +265,12 @@ impl PullRequestHoldService {
     pub fn take_all(&self) -> Vec<SuspendedPull> {
         let mut table = self.table.lock();
         let woken: Vec<SuspendedPull> = table
-            .queues
+            .pulls_by_queue
             .drain()
             .flat_map(|(_, suspended)| suspended)
             .collect();
         table.deadlines.clear();
-        table.connections.clear();
+        table.pulls_by_connection_id.clear();
         self.suspended_count
             .fetch_sub(woken.len(), Ordering::Relaxed);
         woken
@@ -297,7 +301,10 @@ impl PullRequestHoldService {
             return;
         }
         let mut table = self.table.lock();
-        let suspended = table.connections.remove(&connection).unwrap_or_default();
+        let suspended = table
+            .pulls_by_connection_id
+            .remove(&connection)
+            .unwrap_or_default();
         let mut dropped = 0;
         for (id, queue) in suspended {
             if let Some(suspended) = table.take(queue, id) {
@@ -317,11 +324,11 @@ impl PullRequestHoldService {
             .first_key_value()
             .map(|((at, _), _)| *at);
         match first {
-            None => self.earlier_deadline.notified().await,
+            None => self.earlier_deadline_added.notified().await,
             Some(at) => {
                 tokio::select! {
                     () = tokio::time::sleep_until(at) => {}
-                    () = self.earlier_deadline.notified() => {}
+                    () = self.earlier_deadline_added.notified() => {}
                 }
             }
         }
@@ -330,11 +337,11 @@ impl PullRequestHoldService {
 
 impl SuspendedPullTable {
     fn take(&mut self, queue: SuspendedPullQueueKey, id: u64) -> Option<SuspendedPull> {
-        let waiting = self.queues.get_mut(&queue)?;
+        let waiting = self.pulls_by_queue.get_mut(&queue)?;
         let at = waiting.iter().position(|h| h.id == id)?;
         let suspended = waiting.swap_remove(at);
         if waiting.is_empty() {
-            self.queues.remove(&queue);
+            self.pulls_by_queue.remove(&queue);
         }
         Some(suspended)
     }
@@ -343,10 +350,10 @@ impl SuspendedPullTable {
     fn forget(&mut self, suspended: &SuspendedPull) {
         self.deadlines.remove(&(suspended.deadline, suspended.id));
         let connection = suspended.connection.id();
-        if let Some(ids) = self.connections.get_mut(&connection) {
+        if let Some(ids) = self.pulls_by_connection_id.get_mut(&connection) {
             ids.retain(|(id, _)| *id != suspended.id);
             if ids.is_empty() {
-                self.connections.remove(&connection);
+                self.pulls_by_connection_id.remove(&connection);
             }
         }
     }

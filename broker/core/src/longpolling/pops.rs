@@ -59,13 +59,13 @@ struct SuspendedPopTable {
     next_id: u64,
     count: usize,
     /// By topic, then by group.
-    topics: HashMap<Box<str>, HashMap<Box<str>, SuspendedPopsById>>,
+    pops_by_topic_and_group: HashMap<Box<str>, HashMap<Box<str>, SuspendedPopsById>>,
 }
 
 impl SuspendedPopTable {
     fn remove(&mut self, waiting: &SuspendedPop) -> bool {
         let SuspendedPopCriteria { topic, group, .. } = &waiting.criteria;
-        let Some(groups) = self.topics.get_mut(topic) else {
+        let Some(groups) = self.pops_by_topic_and_group.get_mut(topic) else {
             return false;
         };
         let Some(of_group) = groups.get_mut(group) else {
@@ -76,7 +76,7 @@ impl SuspendedPopTable {
             groups.remove(group);
         }
         if groups.is_empty() {
-            self.topics.remove(topic);
+            self.pops_by_topic_and_group.remove(topic);
         }
         self.count -= usize::from(removed);
         removed
@@ -89,7 +89,7 @@ impl SuspendedPopTable {
         group: &str,
         mut is_for: impl FnMut(&SuspendedPopCriteria) -> bool,
     ) -> Option<()> {
-        let of_group = self.topics.get(topic)?.get(group)?;
+        let of_group = self.pops_by_topic_and_group.get(topic)?.get(group)?;
         let first = of_group
             .values()
             .find(|waiting| is_for(&waiting.criteria))?;
@@ -139,7 +139,7 @@ impl PullRequestHoldService {
     pub fn register_pop(&self, criteria: SuspendedPopCriteria) -> Option<SuspendedPopGuard<'_>> {
         let mut table = self.pops.0.lock();
         let of_group = table
-            .topics
+            .pops_by_topic_and_group
             .get(&criteria.topic)
             .and_then(|groups| groups.get(&criteria.group));
         if table.count >= MAX_POPS_TOTAL
@@ -157,7 +157,10 @@ impl PullRequestHoldService {
             woken: Notify::new(),
         });
         let SuspendedPopCriteria { topic, group, .. } = &pop.criteria;
-        let groups = table.topics.entry(topic.clone()).or_default();
+        let groups = table
+            .pops_by_topic_and_group
+            .entry(topic.clone())
+            .or_default();
         let of_group = groups.entry(group.clone()).or_default();
         of_group.insert(id, Arc::clone(&pop));
         drop(table);
@@ -172,7 +175,10 @@ impl PullRequestHoldService {
     /// counts for each.
     pub fn waiting_pops(&self, group: &str, topic: &str, queue_id: i32) -> usize {
         let table = self.pops.0.lock();
-        let of_group = table.topics.get(topic).and_then(|groups| groups.get(group));
+        let of_group = table
+            .pops_by_topic_and_group
+            .get(topic)
+            .and_then(|groups| groups.get(group));
         let is_for = |waiting: &&Arc<SuspendedPop>| {
             let queue = waiting.criteria.queue_id;
             queue_id < 0 || queue.is_none_or(|queue| queue == queue_id)
@@ -210,7 +216,7 @@ impl PullRequestHoldService {
         }
         let mut table = self.pops.0.lock();
         let selected: Vec<Arc<SuspendedPop>> = table
-            .topics
+            .pops_by_topic_and_group
             .values()
             .flat_map(HashMap::values)
             .flat_map(BTreeMap::values)
@@ -239,7 +245,7 @@ impl PullRequestHoldService {
         let mut woken = 0;
         for arrival in arrivals {
             let topic = arrival.queue.topic();
-            let Some(groups) = table.topics.get(topic) else {
+            let Some(groups) = table.pops_by_topic_and_group.get(topic) else {
                 continue;
             };
             let names: Vec<Box<str>> = groups.keys().cloned().collect();

@@ -8,14 +8,14 @@ use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use store::PutError;
 
-use crate::access::users::User;
+use crate::access::users::AclUser;
 
 /// Largest topic, group or user in JSON. Every snapshot of the state log must be able to hold it.
 const MAX_ROW_BYTES: u64 = 1 << 20;
 
 /// A consumer group: its settings, and for each topic what a 5.x tool has forbidden (353).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct SubscriptionGroupRow {
+pub struct SubscriptionGroupStateLogRow {
     /// The settings.
     pub config: SubscriptionGroupConfig,
     /// Forbidden operations as bits, by topic.
@@ -24,11 +24,11 @@ pub struct SubscriptionGroupRow {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct UserChanges {
+pub(crate) struct AclUserTableChanges {
     /// The version of the table with these changes.
     pub(crate) version: DataVersion,
     /// Created or changed users.
-    pub(crate) users: Vec<User>,
+    pub(crate) users: Vec<AclUser>,
     pub(crate) deleted: Vec<String>,
 }
 
@@ -36,9 +36,9 @@ pub(crate) struct UserChanges {
 #[derive(Clone, Debug)]
 pub(crate) enum MetadataChange {
     Topics(Vec<TopicConfig>),
-    Groups(Vec<SubscriptionGroupRow>),
+    Groups(Vec<SubscriptionGroupStateLogRow>),
     GroupDeleted { group: String, offsets: bool },
-    Users(UserChanges),
+    Users(AclUserTableChanges),
 }
 
 /// Size of a row in JSON.

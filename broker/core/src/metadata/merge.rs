@@ -9,7 +9,7 @@ use protocol::body::ConsumerOffsetSerializeWrapper;
 /// Offsets of one group on one topic, by queue.
 type OffsetsByQueue = BTreeMap<i32, i64>;
 /// Offsets with keys `topic@group`, as in responses to GET_ALL_CONSUMER_OFFSET (43).
-pub type OffsetTable = BTreeMap<String, OffsetsByQueue>;
+pub type ConsumerOffsetsByTopicAtGroup = BTreeMap<String, OffsetsByQueue>;
 
 /// Means that the master had no offset.
 pub const NO_OFFSET: i64 = -1;
@@ -86,7 +86,7 @@ fn committed(offset: i64, base: i64, master: Option<i64>) -> i64 {
 ///
 /// `version` is `None` if the master's table follows from the log. No copy of it is newer then.
 pub fn returning_master_offsets(
-    own: &mut OffsetTable,
+    own: &mut ConsumerOffsetsByTopicAtGroup,
     version: Option<i64>,
     slaves: &[ConsumerOffsetSerializeWrapper],
 ) {
@@ -206,7 +206,9 @@ mod tests {
     }
 
     fn slave(version: i64, offset: i64, base: Option<i64>) -> ConsumerOffsetSerializeWrapper {
-        let table = |offset| OffsetTable::from([("T@G".to_owned(), queues(&[(0, offset)]))]);
+        let table = |offset| {
+            ConsumerOffsetsByTopicAtGroup::from([("T@G".to_owned(), queues(&[(0, offset)]))])
+        };
         ConsumerOffsetSerializeWrapper {
             data_version: Some(DataVersion {
                 counter: version,
@@ -229,7 +231,7 @@ mod tests {
             (None, slave(9, 110, Some(100)), None),
         ] {
             let queue = OffsetsByQueue::from_iter(own.map(|own| (0, own)));
-            let mut table = OffsetTable::from([("T@G".to_owned(), queue)]);
+            let mut table = ConsumerOffsetsByTopicAtGroup::from([("T@G".to_owned(), queue)]);
             returning_master_offsets(&mut table, None, std::slice::from_ref(&slave));
             assert_eq!(table["T@G"].get(&0).copied(), offset, "{own:?} {slave:?}");
         }
@@ -271,7 +273,7 @@ mod tests {
             (Some(10), vec![stock(1, 50)], Some(50)),
             (Some(10), vec![stock(9, 5)], Some(10)),
         ] {
-            let mut table = OffsetTable::new();
+            let mut table = ConsumerOffsetsByTopicAtGroup::new();
             if let Some(own) = own {
                 table.insert("T@G".to_owned(), queues(&[(0, own)]));
             }

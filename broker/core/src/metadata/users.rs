@@ -22,11 +22,13 @@ use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use store::{Clock, PutError};
 
-use crate::access::users::{CompiledAclUser, User, UserValidationError};
-use crate::access::{AccessDenied, AclDenialCounters, RequiredAclPermissions};
+use crate::access::users::{AclUser, AclUserValidationError, CompiledAclUser};
+use crate::access::{AclAccessDenied, AclDenialCounters, RequiredAclPermissions};
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
-use crate::metadata::changes::{MetadataChange, UnloggedMetadataChanges, UserChanges, json_size};
+use crate::metadata::changes::{
+    AclUserTableChanges, MetadataChange, UnloggedMetadataChanges, json_size,
+};
 use crate::node::settings::AuthSettings;
 use crate::quota::QuotaLimiter;
 
@@ -36,11 +38,11 @@ const VERSIONS_PER_MS: i64 = 1_000;
 /// All users, as in the file and in the response to slaves.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct UserTable {
+pub struct AclUserTableSnapshot {
     /// Grows with each change.
     pub data_version: DataVersion,
     /// The users, by name.
-    pub users: Vec<User>,
+    pub users: Vec<AclUser>,
 }
 
 /// The content of `users.json`.
@@ -50,7 +52,7 @@ struct UsersFile {
     #[serde(default)]
     password_location: PasswordLocation,
     #[serde(flatten)]
-    table: UserTable,
+    table: AclUserTableSnapshot,
 }
 
 /// Where the passwords of a [`UsersFile`] are stored.
@@ -65,7 +67,7 @@ enum PasswordLocation {
     Log,
 }
 
-type UsersByName =
+type CompiledAclUsersByName =
     std::collections::HashMap<Arc<str>, Arc<CompiledAclUser>, foldhash::fast::RandomState>;
 
 /// Users, ready for decisions.
@@ -74,11 +76,11 @@ struct CompiledAclUserTable {
     /// Differs from that of all tables that were in force before.
     generation: u64,
     data_version: DataVersion,
-    accounts: UsersByName,
+    accounts: CompiledAclUsersByName,
 }
 
 impl CompiledAclUserTable {
-    fn of(data_version: DataVersion, users: impl IntoIterator<Item = User>) -> Self {
+    fn of(data_version: DataVersion, users: impl IntoIterator<Item = AclUser>) -> Self {
         let mut table = Self {
             data_version,
             ..Self::default()
@@ -88,7 +90,7 @@ impl CompiledAclUserTable {
     }
 
     /// A table that replaces this one. Its users keep what they have used of their quotas.
-    fn replaced(&self, data_version: DataVersion, users: Vec<User>) -> Self {
+    fn replaced(&self, data_version: DataVersion, users: Vec<AclUser>) -> Self {
         Self {
             generation: 0,
             data_version,
@@ -96,25 +98,25 @@ impl CompiledAclUserTable {
         }
     }
 
-    fn put(&mut self, user: User) {
+    fn put(&mut self, user: AclUser) {
         let (name, account) = self.compile(user);
         self.accounts.insert(name, account);
     }
 
-    fn compile(&self, user: User) -> (Arc<str>, Arc<CompiledAclUser>) {
+    fn compile(&self, user: AclUser) -> (Arc<str>, Arc<CompiledAclUser>) {
         let name: Arc<str> = user.username.as_str().into();
         let before = self.accounts.get(&name).map(Arc::as_ref);
         (name, Arc::new(CompiledAclUser::new(user, before)))
     }
 
-    fn users(&self) -> Vec<User> {
-        let mut users: Vec<User> = self.accounts.values().map(|a| a.user.clone()).collect();
+    fn users(&self) -> Vec<AclUser> {
+        let mut users: Vec<AclUser> = self.accounts.values().map(|a| a.user.clone()).collect();
         users.sort_by(|a, b| a.username.cmp(&b.username));
         users
     }
 
-    fn to_table(&self) -> UserTable {
-        UserTable {
+    fn to_table(&self) -> AclUserTableSnapshot {
+        AclUserTableSnapshot {
             data_version: self.data_version,
             users: self.users(),
         }
@@ -123,9 +125,9 @@ impl CompiledAclUserTable {
 
 /// Why a change of users was not made.
 #[derive(Debug, thiserror::Error)]
-pub enum UserChangeError {
+pub enum AclUserChangeError {
     #[error(transparent)]
-    Invalid(#[from] UserValidationError),
+    Invalid(#[from] AclUserValidationError),
     #[error("the user {0} exists already")]
     AlreadyExists(String),
     #[error("the user {0} does not exist")]
@@ -137,28 +139,28 @@ pub enum UserChangeError {
     #[error("only super users may create, change or delete super users")]
     NeedsSuperUser,
     #[error(transparent)]
-    Denied(#[from] AccessDenied),
+    Denied(#[from] AclAccessDenied),
     #[error(transparent)]
     Refused(#[from] PutError),
 }
 
 /// The users of this broker.
-pub struct UserManager {
+pub struct AclUserManager {
     path: PathBuf,
     config_writer: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
-    unlogged: Arc<UnloggedMetadataChanges>,
+    changes_pending_state_log: Arc<UnloggedMetadataChanges>,
     settings: AuthSettings,
     password_location: PasswordLocation,
-    configured_super_users: UsersByName,
+    configured_super_users: CompiledAclUsersByName,
     table: ArcSwap<CompiledAclUserTable>,
     write_lock: Mutex<()>,
     master_since_ms: AtomicI64,
     /// Refused requests.
-    pub refusals: AclDenialCounters,
+    pub denial_counters: AclDenialCounters,
 }
 
-impl UserManager {
+impl AclUserManager {
     /// Reads the file. `is_logged` says whether the state log has the users, too.
     pub fn load(
         path: PathBuf,
@@ -184,7 +186,7 @@ impl UserManager {
             path,
             config_writer,
             clock,
-            unlogged,
+            changes_pending_state_log: unlogged,
             configured_super_users: CompiledAclUserTable::of(
                 DataVersion::default(),
                 settings.super_users.clone(),
@@ -199,7 +201,7 @@ impl UserManager {
             table: ArcSwap::default(),
             write_lock: Mutex::default(),
             master_since_ms: AtomicI64::new(0),
-            refusals: AclDenialCounters::default(),
+            denial_counters: AclDenialCounters::default(),
         };
         let is_outdated = !stored.users.is_empty()
             && ![PasswordLocation::Log, manager.password_location]
@@ -220,11 +222,11 @@ impl UserManager {
         access_key: Option<&str>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
         wanted: impl FnOnce() -> RequiredAclPermissions<'a>,
-    ) -> Result<(), AccessDenied> {
+    ) -> Result<(), AclAccessDenied> {
         let AuthSettings {
             authorization_enabled,
-            authentication_whitelist,
-            authorization_whitelist,
+            authentication_exempt_codes: authentication_whitelist,
+            authorization_exempt_codes: authorization_whitelist,
             ..
         } = &self.settings;
         let needs_permission =
@@ -245,12 +247,12 @@ impl UserManager {
         &self,
         access_key: Option<&str>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
-    ) -> Result<Arc<CompiledAclUser>, AccessDenied> {
+    ) -> Result<Arc<CompiledAclUser>, AclAccessDenied> {
         let name = access_key
             .filter(|key| !key.is_empty())
-            .ok_or(AccessDenied::Unsigned)?;
+            .ok_or(AclAccessDenied::Unsigned)?;
         let Some(account) = self.find(name) else {
-            return Err(AccessDenied::unknown(name, is_signed));
+            return Err(AclAccessDenied::unknown(name, is_signed));
         };
         account.authenticate(is_signed)?;
         Ok(account)
@@ -281,7 +283,7 @@ impl UserManager {
     }
 
     /// All users, by name, with those of the configuration.
-    pub fn all(&self) -> Vec<User> {
+    pub fn all(&self) -> Vec<AclUser> {
         let mut table = CompiledAclUserTable::clone(&self.table.load());
         for (name, account) in &self.configured_super_users {
             let entry = table.accounts.entry(Arc::clone(name));
@@ -295,8 +297,8 @@ impl UserManager {
     pub fn change(
         &self,
         name: &str,
-        make: impl FnOnce(Option<&User>) -> Result<Option<User>, UserChangeError>,
-    ) -> Result<(), UserChangeError> {
+        make: impl FnOnce(Option<&AclUser>) -> Result<Option<AclUser>, AclUserChangeError>,
+    ) -> Result<(), AclUserChangeError> {
         let _one = self.write_lock.lock();
         let before = self.find(name);
         let before = before.as_ref().map(|account| &account.user);
@@ -305,13 +307,13 @@ impl UserManager {
             return Ok(());
         }
         if after.is_none() && self.configured_super_users.contains_key(name) {
-            return Err(UserChangeError::Configured(name.to_owned()));
+            return Err(AclUserChangeError::Configured(name.to_owned()));
         }
         Ok(self.put(name, after)?)
     }
 
     /// Creates those of these users that do not exist. Returns their number.
-    pub fn add_missing(&self, mut users: Vec<User>) -> Result<usize, PutError> {
+    pub fn add_missing(&self, mut users: Vec<AclUser>) -> Result<usize, PutError> {
         let _one = self.write_lock.lock();
         users.retain(|user| self.find(&user.username).is_none());
         for user in &users {
@@ -321,7 +323,7 @@ impl UserManager {
     }
 
     /// The table, with all unlogged changes.
-    pub fn snapshot(&self) -> UserTable {
+    pub fn snapshot(&self) -> AclUserTableSnapshot {
         drop(self.write_lock.lock());
         self.table.load().to_table()
     }
@@ -333,9 +335,9 @@ impl UserManager {
 
     /// Users whose names follow after this one, up to about `limit` bytes. Also returns the last
     /// name if there are more.
-    pub fn page_after(&self, after: &str, limit: u64) -> (UserTable, Option<String>) {
+    pub fn page_after(&self, after: &str, limit: u64) -> (AclUserTableSnapshot, Option<String>) {
         let table = self.table.load();
-        let mut part = UserTable {
+        let mut part = AclUserTableSnapshot {
             data_version: table.data_version,
             users: Vec::new(),
         };
@@ -356,7 +358,7 @@ impl UserManager {
 
     /// Replaces the table by the master's. `known` is the version from before that was fetched: if
     /// the log has brought another one since, it may be newer, and nothing happens.
-    pub fn sync_from_master(&self, known: DataVersion, master: UserTable) {
+    pub fn sync_from_master(&self, known: DataVersion, master: AclUserTableSnapshot) {
         let _one = self.write_lock.lock();
         if self.data_version() == known && known != master.data_version {
             self.show(
@@ -370,7 +372,7 @@ impl UserManager {
 
     /// Replaces the table by one with a later change: that of a slave, or of the log.
     /// Returns false if it has not.
-    pub fn replace_if_newer(&self, other: UserTable) -> bool {
+    pub fn replace_if_newer(&self, other: AclUserTableSnapshot) -> bool {
         let _one = self.write_lock.lock();
         let is_newer = other.data_version.counter > self.data_version().counter;
         if is_newer {
@@ -388,7 +390,7 @@ impl UserManager {
 
     /// Replaces or deletes one user. Each change has a version of its own, so that two tables with
     /// the same version are equal, wherever their logs end.
-    fn put(&self, name: &str, user: Option<User>) -> Result<(), PutError> {
+    fn put(&self, name: &str, user: Option<AclUser>) -> Result<(), PutError> {
         let mut table = CompiledAclUserTable::clone(&self.table.load());
         let version = &mut table.data_version;
         version.next_version(self.clock.now_ms());
@@ -396,11 +398,12 @@ impl UserManager {
         version.counter = version
             .counter
             .max(since_ms.saturating_mul(VERSIONS_PER_MS));
-        self.unlogged.push(MetadataChange::Users(UserChanges {
-            version: *version,
-            users: Vec::from_iter(user.clone()),
-            deleted: Vec::from_iter(user.is_none().then(|| name.to_owned())),
-        }))?;
+        self.changes_pending_state_log
+            .push(MetadataChange::Users(AclUserTableChanges {
+                version: *version,
+                users: Vec::from_iter(user.clone()),
+                deleted: Vec::from_iter(user.is_none().then(|| name.to_owned())),
+            }))?;
         match user {
             Some(user) => table.put(user),
             None => drop(table.accounts.remove(name)),
@@ -435,28 +438,28 @@ mod tests {
 
     use super::*;
 
-    fn open(directory: &std::path::Path, config_writer: &Arc<ConfigFileWriter>) -> UserManager {
+    fn open(directory: &std::path::Path, config_writer: &Arc<ConfigFileWriter>) -> AclUserManager {
         let settings = AuthSettings {
-            super_users: vec![User::administrator("root", "first")],
-            other_credentials: None,
+            super_users: vec![AclUser::administrator("root", "first")],
+            alternate_inner_credentials: None,
             authorization_enabled: true,
-            authentication_whitelist: vec![31],
-            authorization_whitelist: vec![30, 31],
+            authentication_exempt_codes: vec![31],
+            authorization_exempt_codes: vec![30, 31],
         };
         let unlogged = Arc::default();
         let clock = Arc::new(store::SystemClock);
         let path = directory.join("users.json");
         let config_writer = Arc::clone(config_writer);
-        UserManager::load(path, settings, true, config_writer, clock, unlogged).unwrap()
+        AclUserManager::load(path, settings, true, config_writer, clock, unlogged).unwrap()
     }
 
-    fn create(users: &UserManager, name: &str) {
+    fn create(users: &AclUserManager, name: &str) {
         let info = UserInfo {
             username: name.to_owned(),
             password: Some("secret".to_owned()),
             ..UserInfo::default()
         };
-        let made = users.change(name, |_| Ok(Some(User::create(&info)?)));
+        let made = users.change(name, |_| Ok(Some(AclUser::create(&info)?)));
         made.unwrap();
     }
 
@@ -485,7 +488,7 @@ mod tests {
             create(&users, name);
             assert!(config_writer.flush());
         }
-        let names = |users: &UserManager| -> Vec<String> {
+        let names = |users: &AclUserManager| -> Vec<String> {
             users.all().into_iter().map(|user| user.username).collect()
         };
         assert_eq!(
@@ -518,10 +521,10 @@ mod tests {
             user_status: Some("disable".to_owned()),
             ..UserInfo::default()
         };
-        let update = |user: Option<&User>| Ok(Some(user.unwrap().updated(&info)?));
+        let update = |user: Option<&AclUser>| Ok(Some(user.unwrap().updated(&info)?));
         users.change("root", update).unwrap();
         let refused = users.authenticate(Some("root"), |_| true).unwrap_err();
-        assert_eq!(refused, AccessDenied::Disabled("root".to_owned()));
+        assert_eq!(refused, AclAccessDenied::Disabled("root".to_owned()));
     }
 
     #[test]
@@ -539,11 +542,11 @@ mod tests {
             users.authorize(request, here, user, |_| true, wanted)
         };
         assert_eq!(decide(31, None), Ok(()));
-        assert_eq!(decide(30, None), Err(AccessDenied::Unsigned));
+        assert_eq!(decide(30, None), Err(AclAccessDenied::Unsigned));
         assert_eq!(decide(30, Some("a")), Ok(()));
         assert!(matches!(
             decide(29, Some("a")),
-            Err(AccessDenied::Forbidden { .. })
+            Err(AclAccessDenied::Forbidden { .. })
         ));
         assert_eq!(decide(29, Some("root")), Ok(()));
     }
@@ -554,7 +557,7 @@ mod tests {
         let config_writer = Arc::new(ConfigFileWriter::start().unwrap());
         let users = open(directory.path(), &config_writer);
         ["a", "b", "c"].iter().for_each(|name| create(&users, name));
-        let (mut all, mut after) = (UserTable::default(), Some(String::new()));
+        let (mut all, mut after) = (AclUserTableSnapshot::default(), Some(String::new()));
         let mut parts = 0;
         while let Some(last) = after {
             let (part, next) = users.page_after(&last, 1);

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use remoting::metrics::RequestCounter;
+use remoting::metrics::RequestsByCodeCounter;
 
 /// Upper bounds of the latency histogram in microseconds; one more bucket has all higher values.
 /// They include the bounds of upstream's classes (request 28, `putMessageDistributeTime`).
@@ -85,5 +85,5 @@ pub struct BrokerMetrics {
     /// Transactions that were rolled back.
     pub rolled_back_transactions: AtomicU64,
     /// Requests besides those that move messages: a count by code would slow these down.
-    pub requests: RequestCounter,
+    pub requests: RequestsByCodeCounter,
 }

@@ -26,7 +26,7 @@ use self::metrics::BrokerMetrics;
 use self::registrar::NamesrvRegistrar;
 use self::role::{ReplicaRole, ReplicaRoleState, ReplicaRoleWatch};
 use self::stats::BrokerStatsManager;
-use crate::access::plain::PlainAcl;
+use crate::access::plain::PlainAclManager;
 use crate::config_file;
 use crate::node::settings::BrokerSettings;
 
@@ -36,7 +36,7 @@ const DEFAULT_MEMORY_BUDGET_BYTES: usize = 64 << 20;
 
 /// Why [`BrokerNode::write_config`] failed.
 #[derive(Debug, thiserror::Error)]
-pub enum ConfigWriteError {
+pub enum BrokerConfigWriteError {
     #[error("the broker was started without a file")]
     NoFile,
     #[error(transparent)]
@@ -78,7 +78,7 @@ pub struct BrokerNode {
     /// Certificates, and whether connections are encrypted.
     pub tls: Arc<TlsContext>,
     /// Accounts and their permissions, if `aclEnable` is set.
-    pub acl: Option<Arc<PlainAcl>>,
+    pub acl: Option<Arc<PlainAclManager>>,
     /// Time of the start, in ms since 1970.
     pub boot_timestamp: i64,
     /// The same on the monotonic clock.
@@ -104,7 +104,7 @@ pub struct BrokerNode {
 }
 
 /// The parts from which a [`BrokerNode`] is created.
-pub struct BrokerNodeParts {
+pub struct BrokerNodeInitParams {
     /// The settings with which the broker was started.
     pub settings: BrokerSettings,
     /// The clock.
@@ -118,7 +118,7 @@ pub struct BrokerNodeParts {
     /// Certificates, and whether connections are encrypted.
     pub tls: Arc<TlsContext>,
     /// Accounts and their permissions, if `aclEnable` is set.
-    pub acl: Option<Arc<PlainAcl>>,
+    pub acl: Option<Arc<PlainAclManager>>,
     /// The address on which the broker listens, with its real port.
     pub listen_address: SocketAddr,
     /// The port for replication.
@@ -127,8 +127,8 @@ pub struct BrokerNodeParts {
 
 impl BrokerNode {
     /// Creates the node in the phase `Starting`.
-    pub fn new(parts: BrokerNodeParts) -> Self {
-        let BrokerNodeParts {
+    pub fn new(parts: BrokerNodeInitParams) -> Self {
+        let BrokerNodeInitParams {
             settings,
             clock,
             role,
@@ -139,14 +139,14 @@ impl BrokerNode {
             listen_address,
             ha_port,
         } = parts;
-        let raw = &settings.raw;
+        let raw = &settings.raw_config;
         let store_host = SocketAddr::new(settings.advertised_ip, listen_address.port());
         Self {
             role: ReplicaRoleWatch::new(role),
             stats,
             memory: match (
                 usize::try_from(raw.memory_budget_bytes),
-                settings.memory_limit,
+                settings.memory_limit_bytes,
             ) {
                 (Ok(bytes @ 1..), _) => MemoryBudget::new(bytes),
                 (_, Some(limit)) => MemoryBudget::within(limit),
@@ -168,7 +168,7 @@ impl BrokerNode {
             added_message_properties: ArcSwap::from_pointee(added_properties(raw)),
             unique_key_prefix: unique_key_prefix(settings.advertised_ip, clock.now_ms()),
             unique_key_counter: AtomicU32::new(0),
-            total_memory_bytes: store::memory_bytes(settings.memory_limit),
+            total_memory_bytes: store::memory_bytes(settings.memory_limit_bytes),
             phase: AtomicU8::new(BrokerLifecyclePhase::Starting as u8),
             open_connections: AtomicUsize::new(0),
             connection_closed: Notify::new(),
@@ -193,14 +193,14 @@ impl BrokerNode {
     /// The same for requests of clients. A long response has its memory before it is read.
     pub fn forwarding_client(&self) -> RemotingClient {
         let mut config = self.client_config();
-        config.limits.relay_pool = Some(self.memory.responses.clone());
+        config.connection_limits.forwarded_response_pool = Some(self.memory.responses.clone());
         RemotingClient::new(config)
     }
 
     fn client_config(&self) -> ClientConfig {
         ClientConfig {
             tls: Some(Arc::clone(&self.tls)),
-            credentials: self.settings.credentials.clone(),
+            credentials: self.settings.inner_client_credentials.clone(),
             ..ClientConfig::default()
         }
     }
@@ -237,9 +237,9 @@ impl BrokerNode {
     pub fn write_config<'a>(
         &self,
         changes: impl IntoIterator<Item = (&'a str, &'a str)>,
-    ) -> Result<(), ConfigWriteError> {
+    ) -> Result<(), BrokerConfigWriteError> {
         let Some(path) = &self.settings.config_path else {
-            return Err(ConfigWriteError::NoFile);
+            return Err(BrokerConfigWriteError::NoFile);
         };
         let _one_writer = self.config_version.lock();
         let text = std::fs::read(path)?;
@@ -249,7 +249,7 @@ impl BrokerNode {
 
     /// The name of the broker group.
     pub fn name(&self) -> &str {
-        &self.settings.raw.broker_name
+        &self.settings.raw_config.broker_name
     }
 
     /// Whether this broker is the master of its group.
@@ -300,7 +300,7 @@ impl BrokerNode {
     /// `brokerIP1:listenPort`, as registered.
     pub fn address(&self) -> String {
         let config = self.config.load();
-        let is_changed = ![0, self.settings.raw.listen_port].contains(&config.listen_port);
+        let is_changed = ![0, self.settings.raw_config.listen_port].contains(&config.listen_port);
         let port = if is_changed {
             config.listen_port
         } else {

@@ -42,19 +42,19 @@ impl std::fmt::Debug for NamesrvRegistrar {
 #[derive(Debug, Default)]
 pub struct NamesrvRegistrationState {
     /// Number of name servers that accepted the last registration.
-    pub registered_servers: AtomicUsize,
+    pub registered_server_count: AtomicUsize,
     /// Number of name servers whose address is known.
-    pub known_servers: AtomicUsize,
+    pub known_server_count: AtomicUsize,
     /// Whether a name server has ever accepted a registration.
     pub has_ever_registered: AtomicBool,
     /// Number of topic changes that were sent to the thread.
-    pub requested_changes: AtomicU64,
+    pub requested_topic_change_count: AtomicU64,
     /// Number of topic changes that every registered name server has.
-    pub registered_changes: AtomicU64,
-    /// Notifies when `registered_changes` has changed.
-    pub changes_registered: Notify,
+    pub registered_topic_change_count: AtomicU64,
+    /// Notifies when `registered_topic_change_count` has changed.
+    pub topic_changes_registered: Notify,
     /// Tells a former master that stops to wait no longer for its successor.
-    pub grace_period_ended: Notify,
+    pub shutdown_grace_period_ended: Notify,
     /// The last error, while there is one.
     pub last_error: Mutex<Option<String>>,
 }
@@ -62,12 +62,12 @@ pub struct NamesrvRegistrationState {
 impl NamesrvRegistrationState {
     /// Number of name servers that accepted the last registration.
     pub fn registered_servers(&self) -> usize {
-        self.registered_servers.load(Ordering::Acquire)
+        self.registered_server_count.load(Ordering::Acquire)
     }
 
     /// Number of name servers whose address is known.
     pub fn known_servers(&self) -> usize {
-        self.known_servers.load(Ordering::Acquire)
+        self.known_server_count.load(Ordering::Acquire)
     }
 
     /// Whether a name server has ever accepted a registration.
@@ -82,7 +82,7 @@ impl NamesrvRegistrationState {
 }
 
 /// The data for the registration thread, before it is started.
-pub struct NamesrvRegistrarReceiver {
+pub struct NamesrvRegistrarCommandReceiver {
     /// Requests to the thread.
     pub commands: mpsc::UnboundedReceiver<NamesrvRegistrarCommand>,
     /// The state that the thread updates.
@@ -91,7 +91,7 @@ pub struct NamesrvRegistrarReceiver {
 
 impl NamesrvRegistrar {
     /// Creates the handle, and the data for the thread.
-    pub fn new() -> (Self, NamesrvRegistrarReceiver) {
+    pub fn new() -> (Self, NamesrvRegistrarCommandReceiver) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let state = Arc::new(NamesrvRegistrationState::default());
         (
@@ -99,7 +99,7 @@ impl NamesrvRegistrar {
                 commands: sender,
                 state: Arc::clone(&state),
             },
-            NamesrvRegistrarReceiver {
+            NamesrvRegistrarCommandReceiver {
                 commands: receiver,
                 state,
             },
@@ -108,7 +108,11 @@ impl NamesrvRegistrar {
 
     /// Reports that these topics are new or have changed. They are registered at once.
     pub fn topics_changed(&self, topics: Vec<String>) {
-        let number = self.state.requested_changes.fetch_add(1, Ordering::AcqRel) + 1;
+        let number = self
+            .state
+            .requested_topic_change_count
+            .fetch_add(1, Ordering::AcqRel)
+            + 1;
         let _ = self
             .commands
             .send(NamesrvRegistrarCommand::Topics(topics, number));
@@ -116,18 +120,31 @@ impl NamesrvRegistrar {
 
     /// Whether every registered name server has all topic changes so far.
     pub fn is_up_to_date(&self) -> bool {
-        self.state.registered_changes.load(Ordering::Acquire)
-            >= self.state.requested_changes.load(Ordering::Acquire)
+        self.state
+            .registered_topic_change_count
+            .load(Ordering::Acquire)
+            >= self
+                .state
+                .requested_topic_change_count
+                .load(Ordering::Acquire)
     }
 
     /// Waits until every registered name server has all topic changes so far, but only for a
     /// limited time. A client that gets a success asks the name servers next.
     pub async fn wait_up_to_date(&self) {
-        let wanted = self.state.requested_changes.load(Ordering::Acquire);
+        let wanted = self
+            .state
+            .requested_topic_change_count
+            .load(Ordering::Acquire);
         let settled = async {
             loop {
-                let moved = self.state.changes_registered.notified();
-                if self.state.registered_changes.load(Ordering::Acquire) >= wanted {
+                let moved = self.state.topic_changes_registered.notified();
+                if self
+                    .state
+                    .registered_topic_change_count
+                    .load(Ordering::Acquire)
+                    >= wanted
+                {
                     return;
                 }
                 moved.await;
@@ -140,7 +157,7 @@ impl NamesrvRegistrar {
     /// there is an error.
     pub async fn wait_registered(&self) {
         loop {
-            let moved = self.state.changes_registered.notified();
+            let moved = self.state.topic_changes_registered.notified();
             let registered = self.state.registered_servers();
             if registered > 0
                 && (registered == self.state.known_servers() || self.state.last_error().is_some())

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use config::broker::{BrokerConfig, BrokerRole};
 use tokio::sync::watch;
 
-use crate::service::ServiceSignal;
+use crate::service::ServiceWakeupSignal;
 
 /// Who decides which broker of a group is its master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,7 +121,7 @@ pub struct ReplicaRoleWatch {
     current: watch::Sender<Arc<ReplicaRoleState>>,
     /// [`ReplicaRoleState::role`] as an atomic, for reads in every request.
     role: AtomicU8,
-    signal: Arc<ServiceSignal>,
+    signal: Arc<ServiceWakeupSignal>,
 }
 
 impl ReplicaRoleWatch {
@@ -164,7 +164,7 @@ impl ReplicaRoleWatch {
     }
 
     /// Woken by every change of the role.
-    pub fn signal(&self) -> &Arc<ServiceSignal> {
+    pub fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.signal
     }
 

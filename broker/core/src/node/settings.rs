@@ -12,7 +12,7 @@ use config::broker::{
     BrokerConfig, BrokerRole, CLAMPED_KEYS, ConfigError, KEYS, parse_delay_levels,
     parse_delete_when,
 };
-use config::key::{REDACTED, Redacted};
+use config::key::{REDACTED, RedactedString};
 use protocol::body::UserInfo;
 use protocol::controller::ElectionTimeout;
 use remoting::http::ReadinessProbe;
@@ -22,7 +22,7 @@ use remoting::{Credentials, HostResolver};
 use tokio::time::Instant;
 
 use super::role::ReplicationMode;
-use crate::access::users::{User, UserType};
+use crate::access::users::{AclUser, AclUserType};
 
 impl BrokerSettings {
     /// Checks combinations of values, and derives other settings.
@@ -128,7 +128,7 @@ impl BrokerSettings {
             trusted_proxies,
             readiness: None,
             delay_levels,
-            delete_when,
+            delete_when_hours: delete_when,
             shutdown_drain: Duration::from_millis(
                 u64::try_from(config.shutdown_drain_ms).unwrap_or(0),
             ),
@@ -138,21 +138,21 @@ impl BrokerSettings {
             election_timeout: ElectionTimeout::from_millis(
                 config.election_timeout_ms.unsigned_abs(),
             ),
-            memory_limit: memory::cgroup::memory_limit(),
-            config_hash: String::new(),
+            memory_limit_bytes: memory::cgroup::memory_limit(),
+            config_file_hash: String::new(),
             config_path: None,
             is_default_http_port: false,
             tls_options: Vec::new(),
             rocketmq_home: None,
-            credentials,
+            inner_client_credentials: credentials,
             authentication,
-            raw: config,
+            raw_config: config,
         })
     }
 
     /// The addresses in `controllerAddr`.
     pub fn controller_addresses(&self) -> Vec<String> {
-        split_addresses(&self.raw.controller_addr)
+        split_addresses(&self.raw_config.controller_addr)
     }
 }
 
@@ -268,7 +268,7 @@ fn check_store_paths(config: &BrokerConfig) -> Result<(), ConfigError> {
 fn auth_settings(
     config: &BrokerConfig,
 ) -> Result<(Option<Arc<Credentials>>, AuthSettings), ConfigError> {
-    let credentials = |key: &'static str, given: &Redacted| match given.0.as_str() {
+    let credentials = |key: &'static str, given: &RedactedString| match given.0.as_str() {
         "" => Ok(None),
         text => match serde_json::from_str::<Credentials>(text) {
             Ok(read) => Ok(Some(Arc::new(read))),
@@ -290,9 +290,9 @@ fn auth_settings(
     let mut super_users = Vec::new();
     match config.init_authentication_user.0.as_str() {
         "" => {}
-        text => match serde_json::from_str::<UserInfo>(text).map(|user| User::create(&user)) {
-            Ok(Ok(user)) => super_users.push(User {
-                user_type: UserType::Super,
+        text => match serde_json::from_str::<UserInfo>(text).map(|user| AclUser::create(&user)) {
+            Ok(Ok(user)) => super_users.push(AclUser {
+                user_type: AclUserType::Super,
                 ..user
             }),
             // The reason would quote the text.
@@ -310,7 +310,7 @@ fn auth_settings(
             .iter()
             .chain(&other)
             .filter(|user| !user.access_key.is_empty() && !user.secret_key.is_empty())
-            .map(|user| User::administrator(&user.access_key, &user.secret_key)),
+            .map(|user| AclUser::administrator(&user.access_key, &user.secret_key)),
     );
     let codes = |key: &'static str, text: &str| {
         let codes: Result<Vec<i32>, _> = text
@@ -323,13 +323,16 @@ fn auth_settings(
     };
     let authentication = AuthSettings {
         super_users,
-        other_credentials: other,
+        alternate_inner_credentials: other,
         authorization_enabled: config.authorization_enabled,
-        authentication_whitelist: codes(
+        authentication_exempt_codes: codes(
             "authenticationWhitelist",
             &config.authentication_whitelist,
         )?,
-        authorization_whitelist: codes("authorizationWhitelist", &config.authorization_whitelist)?,
+        authorization_exempt_codes: codes(
+            "authorizationWhitelist",
+            &config.authorization_whitelist,
+        )?,
     };
     Ok((credentials, authentication))
 }
@@ -505,7 +508,7 @@ impl fmt::Display for AdvertisedHost {
 #[derive(Clone, Debug)]
 pub struct BrokerSettings {
     /// The values as they were set.
-    pub raw: BrokerConfig,
+    pub raw_config: BrokerConfig,
     /// Who decides which broker is master.
     pub replication_mode: ReplicationMode,
     /// The dledger group, if the broker is a member of one.
@@ -528,7 +531,7 @@ pub struct BrokerSettings {
     /// Delays of the levels, beginning with level 1.
     pub delay_levels: Vec<Duration>,
     /// Hours of the day at which expired files are deleted.
-    pub delete_when: Vec<u8>,
+    pub delete_when_hours: Vec<u8>,
     /// How long pulls are served after the broker has unregistered.
     pub shutdown_drain: Duration,
     /// How long a master that stops waits for its slaves.
@@ -536,9 +539,9 @@ pub struct BrokerSettings {
     /// `electionTimeoutMs`.
     pub election_timeout: ElectionTimeout,
     /// The memory limit of the process in bytes, if it has one.
-    pub memory_limit: Option<u64>,
+    pub memory_limit_bytes: Option<u64>,
     /// Hash of the file with which the process started; empty without a file.
-    pub config_hash: String,
+    pub config_file_hash: String,
     /// The file given with `-c`.
     pub config_path: Option<PathBuf>,
     /// The user did not set `httpPort`. If another server needs the port, the broker does without
@@ -549,7 +552,7 @@ pub struct BrokerSettings {
     /// `-Drocketmq.home.dir` or `ROCKETMQ_HOME`.
     pub rocketmq_home: Option<String>,
     /// The user of this broker for its requests to other brokers.
-    pub credentials: Option<Arc<Credentials>>,
+    pub inner_client_credentials: Option<Arc<Credentials>>,
     /// The access control of 5.3.
     pub authentication: AuthSettings,
 }
@@ -558,22 +561,22 @@ pub struct BrokerSettings {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AuthSettings {
     /// Super users that always exist.
-    pub super_users: Vec<User>,
+    pub super_users: Vec<AclUser>,
     /// `otherInnerClientAuthenticationCredentials`.
-    pub other_credentials: Option<Arc<Credentials>>,
+    pub alternate_inner_credentials: Option<Arc<Credentials>>,
     /// Permissions are checked.
     pub authorization_enabled: bool,
     /// Request codes that need no user.
-    pub authentication_whitelist: Vec<i32>,
+    pub authentication_exempt_codes: Vec<i32>,
     /// Request codes that need no permission.
-    pub authorization_whitelist: Vec<i32>,
+    pub authorization_exempt_codes: Vec<i32>,
 }
 
 impl BrokerSettings {
     /// Directory of the files with accounts.
     pub fn acl_dir(&self) -> PathBuf {
         let home = self.rocketmq_home.as_ref().filter(|home| !home.is_empty());
-        match (&*self.raw.acl_config_path, home, &self.config_path) {
+        match (&*self.raw_config.acl_config_path, home, &self.config_path) {
             ("", Some(home), _) => Path::new(&home).join("conf"),
             ("", None, Some(file)) => file.parent().unwrap_or(Path::new("")).to_owned(),
             ("", None, None) => PathBuf::from("conf"),
@@ -583,10 +586,10 @@ impl BrokerSettings {
 
     /// Reads the settings of TLS. Also returns warnings for the user.
     pub fn tls_settings(&self) -> Result<(tls::TlsSettings, Vec<String>), tls::TlsSetupError> {
-        let file = &self.raw.tls_config_file;
+        let file = &self.raw_config.tls_config_file;
         let file = (!file.is_empty()).then(|| Path::new(file));
         let mut options = self.tls_options.clone();
-        if self.raw.use_tls {
+        if self.raw_config.use_tls {
             options.push(("tls.enable".to_owned(), "true".to_owned()));
         }
         tls::TlsSettings::read(file, &options)
@@ -603,7 +606,7 @@ impl BrokerSettings {
 
     /// The configuration with all derived values filled in.
     pub fn effective_config(&self) -> BrokerConfig {
-        self.complete(self.raw.clone())
+        self.complete(self.raw_config.clone())
     }
 
     /// Fills in the values that are derived from the machine or from other keys.
@@ -611,11 +614,11 @@ impl BrokerSettings {
         if config.advertised_host.is_empty() {
             config.broker_ip1 = self.host(&config).to_string();
             if config.broker_ip2.is_empty() {
-                config.broker_ip2 = self.host(&self.raw).to_string();
+                config.broker_ip2 = self.host(&self.raw_config).to_string();
             }
         }
-        if config.ha_listen_port == 0 && self.raw.listen_port > 0 {
-            config.ha_listen_port = self.raw.listen_port.saturating_add(1);
+        if config.ha_listen_port == 0 && self.raw_config.listen_port > 0 {
+            config.ha_listen_port = self.raw_config.listen_port.saturating_add(1);
         }
         config.store_path_root_dir = self.store_root.to_string_lossy().into_owned();
         if config.store_path_commit_log.is_empty() {
@@ -640,7 +643,7 @@ impl BrokerSettings {
     pub fn address_for_brokers(&self, config: &BrokerConfig, port: u16) -> String {
         let written = AdvertisedHost::reachable(&config.broker_ip2);
         written
-            .unwrap_or_else(|| self.host(&self.raw))
+            .unwrap_or_else(|| self.host(&self.raw_config))
             .with_port(port)
     }
 
@@ -650,11 +653,14 @@ impl BrokerSettings {
         let (name, patience) = match &self.host_for_clients {
             Some(AdvertisedHost::Ip(_)) => return Ok(()),
             Some(AdvertisedHost::Name(name)) => (name.clone(), BROKER_IP1_TIMEOUT),
-            None if self.raw.advertised_host.is_empty() => return Ok(()),
-            None => (self.raw.advertised_host.clone(), ADVERTISED_HOST_TIMEOUT),
+            None if self.raw_config.advertised_host.is_empty() => return Ok(()),
+            None => (
+                self.raw_config.advertised_host.clone(),
+                ADVERTISED_HOST_TIMEOUT,
+            ),
         };
         let resolver = HostResolver::from_env();
-        let address = format!("{name}:{}", self.raw.listen_port);
+        let address = format!("{name}:{}", self.raw_config.listen_port);
         let deadline = Instant::now() + patience;
         loop {
             match resolver.lookup(&address).await {
@@ -788,7 +794,7 @@ mod tests {
                 assert!(warnings.is_empty());
             }
             let settings = BrokerSettings::new(config).unwrap();
-            assert_eq!(settings.delete_when, [4]);
+            assert_eq!(settings.delete_when_hours, [4]);
             let elected = name
                 .strip_prefix("dledger-")
                 .and_then(|rest| rest.strip_suffix(".properties"));
@@ -893,7 +899,7 @@ mod tests {
         assert_eq!(config.broker_role, BrokerRole::SyncMaster);
         let settings = BrokerSettings::new(config).unwrap();
         assert_eq!(
-            settings.address_for_clients(&settings.raw, 1),
+            settings.address_for_clients(&settings.raw_config, 1),
             "127.0.0.1:1"
         );
     }
@@ -956,8 +962,8 @@ mod tests {
             let settings = BrokerSettings::new(read(text).0).unwrap();
             assert_eq!(
                 (
-                    &*settings.address_for_clients(&settings.raw, 1),
-                    &*settings.address_for_brokers(&settings.raw, 2)
+                    &*settings.address_for_clients(&settings.raw_config, 1),
+                    &*settings.address_for_brokers(&settings.raw_config, 2)
                 ),
                 (clients, slaves)
             );

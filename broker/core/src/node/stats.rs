@@ -25,15 +25,15 @@ pub const BROKER_GET_NUMS: &str = "BROKER_GET_NUMS";
 /// hour in steps of 10 min, a day in steps of 1 h.
 const MINUTE: StatsWindow = StatsWindow {
     sample_interval_ms: 10_000,
-    samples: 7,
+    sample_count: 7,
 };
 const HOUR: StatsWindow = StatsWindow {
     sample_interval_ms: 600_000,
-    samples: 7,
+    sample_count: 7,
 };
 const DAY: StatsWindow = StatsWindow {
     sample_interval_ms: 3_600_000,
-    samples: 25,
+    sample_count: 25,
 };
 
 /// One sample per second, for rates over up to ten minutes (upstream
@@ -46,7 +46,7 @@ const UNUSED_AFTER_MS: i64 = 24 * 3_600_000;
 
 struct StatsWindow {
     sample_interval_ms: i64,
-    samples: usize,
+    sample_count: usize,
 }
 
 /// A sum and the number of additions to it.
@@ -59,9 +59,9 @@ pub struct StatsItem {
 
 #[derive(Debug, Default)]
 struct StatsHistory {
-    minute: VecDeque<StatsSample>,
-    hour: VecDeque<StatsSample>,
-    day: VecDeque<StatsSample>,
+    minute_samples: VecDeque<StatsSample>,
+    hour_samples: VecDeque<StatsSample>,
+    day_samples: VecDeque<StatsSample>,
     began_at_ms: i64,
     changed_at_ms: i64,
     last_value: u64,
@@ -100,9 +100,9 @@ impl StatsItem {
             history.changed_at_ms = now_ms;
         }
         let StatsHistory {
-            minute,
-            hour,
-            day,
+            minute_samples: minute,
+            hour_samples: hour,
+            day_samples: day,
             began_at_ms,
             changed_at_ms,
             ..
@@ -147,14 +147,14 @@ impl StatsItem {
 
     /// Rate over the last minute.
     pub fn tps(&self) -> f64 {
-        self.rate(|history| &history.minute).tps
+        self.rate(|history| &history.minute_samples).tps
     }
 
     pub fn data(&self) -> BrokerStatsData {
         BrokerStatsData {
-            stats_minute: self.rate(|history| &history.minute),
-            stats_hour: self.rate(|history| &history.hour),
-            stats_day: self.rate(|history| &history.day),
+            stats_minute: self.rate(|history| &history.minute_samples),
+            stats_hour: self.rate(|history| &history.hour_samples),
+            stats_day: self.rate(|history| &history.day_samples),
         }
     }
 }
@@ -173,7 +173,7 @@ impl StatsWindow {
             }),
         }
         list.push_back(now);
-        if list.len() > self.samples {
+        if list.len() > self.sample_count {
             list.pop_front();
         }
     }
@@ -201,7 +201,7 @@ pub struct BrokerStatsManager {
     broker_put: Arc<StatsItem>,
     broker_get: Arc<StatsItem>,
     totals: BrokerMessageTotals,
-    samples: Mutex<VecDeque<MessageTotalsSnapshot>>,
+    totals_snapshots: Mutex<VecDeque<MessageTotalsSnapshot>>,
     midnight_totals: Mutex<MidnightMessageTotals>,
     items_sampled_at_ms: AtomicI64,
     /// [`Self::idle_ms`] counts from here at the earliest.
@@ -233,10 +233,10 @@ struct MessageTotalsSnapshot {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MidnightMessageTotals {
     day: i64,
-    pub put_yesterday: u64,
-    pub put_today: u64,
-    pub get_yesterday: u64,
-    pub get_today: u64,
+    pub put_total_yesterday_morning: u64,
+    pub put_total_today_morning: u64,
+    pub get_total_yesterday_morning: u64,
+    pub get_total_today_morning: u64,
 }
 
 /// Rates over 10, 60 and 600 s.
@@ -258,7 +258,7 @@ impl BrokerStatsManager {
             broker_put: Arc::default(),
             broker_get: Arc::default(),
             totals: BrokerMessageTotals::default(),
-            samples: Mutex::default(),
+            totals_snapshots: Mutex::default(),
             midnight_totals: Mutex::default(),
             items_sampled_at_ms: AtomicI64::new(0),
             idle_since_ms: AtomicI64::new(0),
@@ -436,7 +436,7 @@ impl BrokerStatsManager {
             get_miss: self.totals.get_miss.load(Relaxed),
             get_transferred: self.totals.get_transferred.load(Relaxed),
         };
-        let mut samples = self.samples.lock();
+        let mut samples = self.totals_snapshots.lock();
         samples.push_back(now);
         if samples.len() > TOTAL_SAMPLES {
             samples.pop_front();
@@ -452,16 +452,16 @@ impl BrokerStatsManager {
             return;
         }
         if midnight_totals.day != 0 && midnight_totals.day < day {
-            midnight_totals.put_yesterday = midnight_totals.put_today;
-            midnight_totals.get_yesterday = midnight_totals.get_today;
-            midnight_totals.put_today = self.put_total();
-            midnight_totals.get_today = self.get_total();
+            midnight_totals.put_total_yesterday_morning = midnight_totals.put_total_today_morning;
+            midnight_totals.get_total_yesterday_morning = midnight_totals.get_total_today_morning;
+            midnight_totals.put_total_today_morning = self.put_total();
+            midnight_totals.get_total_today_morning = self.get_total();
         }
         midnight_totals.day = day;
     }
 
     fn tps(&self, of: impl Fn(&MessageTotalsSnapshot) -> u64) -> TpsRates {
-        let samples = self.samples.lock();
+        let samples = self.totals_snapshots.lock();
         let Some(last) = samples.back() else {
             return TpsRates::default();
         };
@@ -503,7 +503,7 @@ impl BrokerStatsManager {
 
     /// For how long no message was stored, as far as there are samples.
     pub fn idle_ms(&self) -> i64 {
-        let samples = self.samples.lock();
+        let samples = self.totals_snapshots.lock();
         let Some(last) = samples
             .back()
             .filter(|last| last.put_times == self.put_total())
@@ -522,7 +522,11 @@ impl BrokerStatsManager {
     /// Lets [`Self::idle_ms`] begin again, because clients have not heard yet that they should send
     /// elsewhere.
     pub fn reset_idle_time(&self) {
-        let now_ms = self.samples.lock().back().map_or(0, |last| last.at_ms);
+        let now_ms = self
+            .totals_snapshots
+            .lock()
+            .back()
+            .map_or(0, |last| last.at_ms);
         self.idle_since_ms.store(now_ms, Relaxed);
     }
 
@@ -689,8 +693,8 @@ mod tests {
         let midnight_totals = stats.midnight_totals();
         assert_eq!(
             (
-                midnight_totals.put_yesterday,
-                midnight_totals.put_today,
+                midnight_totals.put_total_yesterday_morning,
+                midnight_totals.put_total_today_morning,
                 stats.put_total()
             ),
             (3, 7, 7)

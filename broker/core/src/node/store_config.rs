@@ -30,15 +30,15 @@ pub fn store_config(settings: &BrokerSettings, raw: &BrokerConfig) -> StoreConfi
         flush_interval: ms(raw.flush_interval_commit_log),
         flush_least_pages: size(raw.flush_commit_log_least_pages, base.flush_least_pages),
         flush_thorough_interval: ms(raw.flush_commit_log_thorough_interval),
-        tail_ring_bytes: size(raw.tail_ring_bytes, base.tail_ring_bytes),
-        memory_limit: settings.memory_limit,
+        tail_cache_bytes: size(raw.tail_ring_bytes, base.tail_cache_bytes),
+        process_memory_limit_bytes: settings.memory_limit_bytes,
         max_message_size: size(raw.max_message_size, base.max_message_size),
         max_hash_slot_num: size(raw.max_hash_slot_num, base.max_hash_slot_num),
         max_index_num: size(raw.max_index_num, base.max_index_num),
         message_index_enable: raw.message_index_enable,
         file_reserved_hours: size(raw.file_reserved_time, base.file_reserved_hours),
         delete_when: config::broker::parse_delete_when(&raw.delete_when)
-            .unwrap_or_else(|| settings.delete_when.clone()),
+            .unwrap_or_else(|| settings.delete_when_hours.clone()),
         disk_max_used_space_ratio: size(
             raw.disk_max_used_space_ratio,
             base.disk_max_used_space_ratio,
@@ -74,7 +74,7 @@ pub fn store_config(settings: &BrokerSettings, raw: &BrokerConfig) -> StoreConfi
             raw.access_message_in_memory_max_ratio,
             base.access_message_in_memory_max_ratio,
         ),
-        light_queues: raw.enable_lmq && raw.enable_multi_dispatch,
+        enable_lmq: raw.enable_lmq && raw.enable_multi_dispatch,
         max_light_queues: if raw.enable_lmq_quota {
             size(raw.max_lmq_consume_queue_num, base.max_light_queues)
         } else {

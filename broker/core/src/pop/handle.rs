@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::queue::PopBatchId;
-use super::{PopQueueId, PopTopicKind};
+use super::{PopQueueId, PopSourceTopicKind};
 
 /// The number that upstream gives to the revive queue of ordered groups.
 pub const ORDERED: i32 = 999;
@@ -24,7 +24,7 @@ pub struct ReceiptHandle {
     /// The broker group that has the message. The name contains no blank.
     pub broker_name: Box<str>,
     /// The message's offset in the queue.
-    pub offset: i64,
+    pub queue_offset: i64,
     /// The lite topic that has this queue. Only gRPC clients get it, as a last field behind a `$`.
     pub lite_topic: Option<Box<str>>,
 }
@@ -50,7 +50,7 @@ impl fmt::Display for ReceiptHandle {
             revive_queue_id,
             queue: PopQueueId { topic_kind, id },
             broker_name,
-            offset,
+            queue_offset: offset,
             lite_topic,
         } = self;
         let source = *topic_kind as u8;
@@ -85,9 +85,9 @@ impl FromStr for ReceiptHandle {
         };
         let (invisible_ms, revive_queue_id) = (next(parts)?, next(parts)?);
         let topic_kind = match next::<u8>(parts)? {
-            0 => PopTopicKind::Topic,
-            1 => PopTopicKind::Retry,
-            2 => PopTopicKind::RetryV2,
+            0 => PopSourceTopicKind::Topic,
+            1 => PopSourceTopicKind::Retry,
+            2 => PopSourceTopicKind::RetryV2,
             _ => return Err(InvalidReceiptHandle),
         };
         let broker_name = parts.next().ok_or(InvalidReceiptHandle)?.into();
@@ -98,7 +98,7 @@ impl FromStr for ReceiptHandle {
             revive_queue_id,
             queue: PopQueueId { topic_kind, id },
             broker_name,
-            offset: next(parts)?,
+            queue_offset: next(parts)?,
             lite_topic: parts
                 .next()
                 .and_then(|last| Some(last.strip_prefix('$')?.into())),
@@ -116,8 +116,8 @@ mod tests {
         let handle: ReceiptHandle = text.parse().unwrap();
         assert_eq!(handle.to_string(), text);
         assert_eq!(handle.batch_prefix() + "2", text);
-        assert_eq!(handle.queue.topic_kind, PopTopicKind::Retry);
-        assert_eq!((handle.batch.start_offset, handle.offset), (0, 2));
+        assert_eq!(handle.queue.topic_kind, PopSourceTopicKind::Retry);
+        assert_eq!((handle.batch.start_offset, handle.queue_offset), (0, 2));
         // A proxy adds the position in the log.
         assert_eq!(format!("{text} 4711").parse(), Ok(handle));
         for wrong in [

@@ -24,14 +24,14 @@ use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use runtime::sync::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
-use self::queue::{AutoRenewConsumerId, PopBatchId, QueuePopLeases};
+use self::queue::{PopAutoRenewConsumerId, PopBatchId, QueuePopLeases};
 use self::record::PopLeaseRecordEntry;
-use crate::service::ServiceSignal;
+use crate::service::ServiceWakeupSignal;
 
 /// Where a popped message is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-pub enum PopTopicKind {
+pub enum PopSourceTopicKind {
     /// In the topic itself.
     Topic = 0,
     /// In the group's retry topic for pops of this topic.
@@ -40,7 +40,7 @@ pub enum PopTopicKind {
     RetryV2 = 2,
 }
 
-impl PopTopicKind {
+impl PopSourceTopicKind {
     /// The name of the topic in which the messages are stored (upstream `KeyBuilder`).
     pub fn topic<'a>(self, group: &str, topic: &'a str) -> Cow<'a, str> {
         let separator = match self {
@@ -69,7 +69,7 @@ impl PopTopicKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PopQueueId {
     /// Which topic it belongs to.
-    pub topic_kind: PopTopicKind,
+    pub topic_kind: PopSourceTopicKind,
     /// Its id there.
     pub id: i32,
 }
@@ -77,7 +77,7 @@ pub struct PopQueueId {
 impl PopQueueId {
     /// The only queue of a lite topic.
     pub const LITE: Self = Self {
-        topic_kind: PopTopicKind::Topic,
+        topic_kind: PopSourceTopicKind::Topic,
         id: 0,
     };
 }
@@ -98,13 +98,13 @@ pub struct TopicPopLeasesInner {
     /// The leases by queue. A queue that nobody has popped from is missing.
     pub queues: BTreeMap<PopQueueId, QueuePopLeases>,
     /// Queues that a thread reads from disk at the moment, without the lock.
-    pub being_read: HashSet<PopQueueId>,
+    pub queues_being_read: HashSet<PopQueueId>,
     /// A consumer found only queues that were being read. It must be woken.
-    pub needs_wakeup: bool,
+    pub needs_consumer_wakeup: bool,
     /// When a consumer has last asked for messages, on the monotonic clock.
     pub last_pop_at: Option<Duration>,
     /// Set when this book is no longer used.
-    closed: bool,
+    is_closed: bool,
 }
 
 impl TopicPopLeasesInner {
@@ -118,7 +118,7 @@ impl TopicPopLeases {
     /// Locks the book. Returns `None` if it is no longer used, because the leases must be read
     /// again from the log.
     pub fn lock(&self) -> Option<MutexGuard<'_, TopicPopLeasesInner>> {
-        Some(self.lease_queues.lock()).filter(|lease_queues| !lease_queues.closed)
+        Some(self.lease_queues.lock()).filter(|lease_queues| !lease_queues.is_closed)
     }
 }
 
@@ -137,7 +137,7 @@ pub struct AutoRenewedPopBatch {
     pub invisible_until_ms: i64,
 }
 
-type AutoRenewedPopBatchesByConsumer = HashMap<AutoRenewConsumerId, Vec<AutoRenewedPopBatch>>;
+type AutoRenewedPopBatchesByConsumer = HashMap<PopAutoRenewConsumerId, Vec<AutoRenewedPopBatch>>;
 
 /// Leases while they are being read from the log.
 #[derive(Debug, Default)]
@@ -195,13 +195,13 @@ pub struct PopLeaseTable {
     /// ignored.
     generation: Mutex<u64>,
     /// Batches that were read from the log, until their holders are back.
-    unclaimed_batches: Mutex<AutoRenewedPopBatchesByConsumer>,
+    batches_awaiting_reconnect: Mutex<AutoRenewedPopBatchesByConsumer>,
     /// Whether there are too many leases.
     is_full: AtomicBool,
     /// The state of [`Self::next_random`].
     rng_state: AtomicU64,
     revive_timer: Mutex<PopReviveWakeupTimer>,
-    signal: Arc<ServiceSignal>,
+    signal: Arc<ServiceWakeupSignal>,
 }
 
 impl Default for PopLeaseTable {
@@ -210,7 +210,7 @@ impl Default for PopLeaseTable {
             table: RwLock::default(),
             is_loaded: watch::Sender::new(false),
             generation: Mutex::default(),
-            unclaimed_batches: Mutex::default(),
+            batches_awaiting_reconnect: Mutex::default(),
             is_full: AtomicBool::new(false),
             rng_state: AtomicU64::new(0),
             revive_timer: Mutex::default(),
@@ -267,8 +267,8 @@ impl PopLeaseTable {
     ) {
         let mut table = self.table.write();
         let mut lease_queues = topic_leases.lease_queues.lock();
-        if !lease_queues.closed && is_done(&lease_queues) {
-            lease_queues.closed = true;
+        if !lease_queues.is_closed && is_done(&lease_queues) {
+            lease_queues.is_closed = true;
             if let Some(topics) = table.get_mut(&topic_leases.group) {
                 topics.remove(&topic_leases.topic);
                 if topics.is_empty() {
@@ -322,10 +322,10 @@ impl PopLeaseTable {
         let mut generation = self.generation.lock();
         *generation += 1;
         self.is_loaded.send_replace(false);
-        self.unclaimed_batches.lock().clear();
+        self.batches_awaiting_reconnect.lock().clear();
         let table = std::mem::take(&mut *self.table.write());
         for topic_leases in table.values().flat_map(BTreeMap::values) {
-            topic_leases.lease_queues.lock().closed = true;
+            topic_leases.lease_queues.lock().is_closed = true;
         }
         self.signal.wake();
         *generation
@@ -377,17 +377,17 @@ impl PopLeaseTable {
         // A pop that came before may have made an entry.
         let before = std::mem::replace(&mut *self.table.write(), table);
         for topic_leases in before.values().flat_map(BTreeMap::values) {
-            topic_leases.lease_queues.lock().closed = true;
+            topic_leases.lease_queues.lock().is_closed = true;
         }
-        *self.unclaimed_batches.lock() = unclaimed;
+        *self.batches_awaiting_reconnect.lock() = unclaimed;
         self.is_loaded.send_replace(true);
         true
     }
 
     /// Takes the batches that this holder had when the leases were read from the log. The caller
     /// renews them from now on.
-    pub fn claim(&self, holder: AutoRenewConsumerId) -> Vec<AutoRenewedPopBatch> {
-        self.unclaimed_batches
+    pub fn claim(&self, holder: PopAutoRenewConsumerId) -> Vec<AutoRenewedPopBatch> {
+        self.batches_awaiting_reconnect
             .lock()
             .remove(&holder)
             .unwrap_or_default()
@@ -398,7 +398,7 @@ impl PopLeaseTable {
         let is_waiting = |batches: &[AutoRenewedPopBatch]| {
             batches.first().is_some_and(|b| b.invisible_until_ms > now)
         };
-        self.unclaimed_batches
+        self.batches_awaiting_reconnect
             .lock()
             .retain(|_, batches| is_waiting(batches));
     }
@@ -426,7 +426,7 @@ impl PopLeaseTable {
     }
 
     /// Wakes the service that revives messages.
-    pub fn signal(&self) -> &Arc<ServiceSignal> {
+    pub fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.signal
     }
 

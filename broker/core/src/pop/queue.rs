@@ -24,7 +24,7 @@ pub struct PopBatchId {
 
 /// Identifies a consumer whose leases the broker renews for as long as it is connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct AutoRenewConsumerId(pub NonZeroU64);
+pub struct PopAutoRenewConsumerId(pub NonZeroU64);
 
 /// Messages that were handed out together.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,11 +36,11 @@ pub struct LeasedPopBatch {
     /// The distances of the messages from the first one. Empty if they follow each other.
     pub offset_diffs: Box<[u32]>,
     /// Set if the queue is consumed in order.
-    pub order: Option<Box<OrderedPopBatchInfo>>,
+    pub ordered_pop_info: Option<Box<OrderedPopBatchInfo>>,
     /// Set if the broker renews the lease for this consumer.
-    pub holder: Option<AutoRenewConsumerId>,
+    pub auto_renew_consumer: Option<PopAutoRenewConsumerId>,
     /// The consumer has put the messages off, so their next delivery counts as the same attempt.
-    pub is_suspended: bool,
+    pub skips_reconsume_increment: bool,
 }
 
 /// What a batch of an ordered queue has in addition.
@@ -76,9 +76,9 @@ impl LeasedPopBatch {
             invisible_until_ms,
             unacked_bits,
             offset_diffs: if follow { Box::default() } else { distances },
-            order: order.map(Box::new),
-            holder: None,
-            is_suspended: false,
+            ordered_pop_info: order.map(Box::new),
+            auto_renew_consumer: None,
+            skips_reconsume_increment: false,
         })
     }
 
@@ -104,7 +104,7 @@ impl LeasedPopBatch {
     }
 
     fn repeats(&self, bit: usize) -> u16 {
-        let order = self.order.as_deref();
+        let order = self.ordered_pop_info.as_deref();
         order
             .and_then(|order| order.reconsume_times.get(bit))
             .copied()
@@ -166,7 +166,7 @@ pub struct QueuePopLeases {
     batches: BTreeMap<PopBatchId, LeasedPopBatch>,
     /// The batches by the end of their leases. Those of ordered queues are removed when the lease
     /// has ended.
-    by_expiry: BTreeSet<(i64, PopBatchId)>,
+    batches_by_expiry: BTreeSet<(i64, PopBatchId)>,
     /// Messages that were copied to another topic while the copies are not safe: end of the copies
     /// in the log, and the lowest offset.
     unconfirmed_revives: VecDeque<(u64, i64)>,
@@ -234,7 +234,7 @@ impl QueuePopLeases {
 
     /// When the next lease ends.
     pub fn next_expiry(&self) -> Option<i64> {
-        self.by_expiry.first().map(|(until, _)| *until)
+        self.batches_by_expiry.first().map(|(until, _)| *until)
     }
 
     /// Hands out messages. `next` is the offset behind the last one that was looked at.
@@ -283,10 +283,13 @@ impl QueuePopLeases {
     ) -> Option<(PopBatchId, [PopLeaseChange; 2])> {
         let batch = self.batches.get(&id)?;
         let bit = batch.bit(id.start_offset, offset)?;
-        let order = batch.order.as_deref().map(|order| OrderedPopBatchInfo {
-            attempt_id: order.attempt_id.clone(),
-            reconsume_times: Box::new([batch.repeats(bit)]),
-        });
+        let order = batch
+            .ordered_pop_info
+            .as_deref()
+            .map(|order| OrderedPopBatchInfo {
+                attempt_id: order.attempt_id.clone(),
+                reconsume_times: Box::new([batch.repeats(bit)]),
+            });
         let released = PopLeaseChange::Released {
             id,
             messages: 1 << bit,
@@ -309,7 +312,7 @@ impl QueuePopLeases {
     ) -> Option<(PopBatchId, [PopLeaseChange; 2])> {
         let (new, mut changes) = self.extend(id, offset, times)?;
         if let [_, PopLeaseChange::Leased { batch, .. }] = &mut changes {
-            batch.is_suspended = true;
+            batch.skips_reconsume_increment = true;
         }
         Some((new, changes))
     }
@@ -318,7 +321,7 @@ impl QueuePopLeases {
     pub fn is_suspended(&self, id: PopBatchId) -> bool {
         self.batches
             .get(&id)
-            .is_some_and(|batch| batch.is_suspended)
+            .is_some_and(|batch| batch.skips_reconsume_increment)
     }
 
     /// The batch with this message that was handed out at this time.
@@ -344,7 +347,7 @@ impl QueuePopLeases {
             .batches
             .iter()
             .filter(|(_, batch)| batch.invisible_until_ms > now);
-        self.by_expiry
+        self.batches_by_expiry
             .extend(open.map(|(id, batch)| (batch.invisible_until_ms, *id)));
         self.next_expiry()
     }
@@ -355,14 +358,14 @@ impl QueuePopLeases {
         &self,
         id: PopBatchId,
         invisible_until_ms: i64,
-        holder: Option<AutoRenewConsumerId>,
+        holder: Option<PopAutoRenewConsumerId>,
     ) -> Option<PopLeaseChange> {
         let batch = self.batches.get(&id)?.clone();
         Some(PopLeaseChange::Leased {
             id,
             batch: LeasedPopBatch {
                 invisible_until_ms,
-                holder,
+                auto_renew_consumer: holder,
                 ..batch
             },
             next: self.next_pop_offset,
@@ -377,7 +380,7 @@ impl QueuePopLeases {
         }
         let is_taken = self.is_taken(now);
         let repeats = |batch: &LeasedPopBatch| {
-            let order = batch.order.as_deref();
+            let order = batch.ordered_pop_info.as_deref();
             !attempt.is_empty() && order.is_some_and(|order| *order.attempt_id == *attempt)
         };
         if is_taken && !self.batches.values().any(repeats) {
@@ -388,7 +391,7 @@ impl QueuePopLeases {
             .iter()
             .flat_map(|(id, batch)| {
                 let messages = batch.messages(id.start_offset);
-                let more = u16::from(!is_taken && !batch.is_suspended);
+                let more = u16::from(!is_taken && !batch.skips_reconsume_increment);
                 messages.map(move |(bit, at)| (at, batch.repeats(bit).saturating_add(more)))
             })
             .collect();
@@ -406,7 +409,9 @@ impl QueuePopLeases {
     ) -> impl Iterator<Item = (PopBatchId, Vec<i64>)> {
         self.batches
             .iter()
-            .filter(move |(_, batch)| batch.invisible_until_ms <= now && !batch.is_suspended)
+            .filter(move |(_, batch)| {
+                batch.invisible_until_ms <= now && !batch.skips_reconsume_increment
+            })
             .filter_map(move |(id, batch)| {
                 let offsets: Vec<i64> = batch
                     .messages(id.start_offset)
@@ -421,7 +426,7 @@ impl QueuePopLeases {
     pub fn expired(&mut self, now: i64, most: usize) -> ExpiredPopLeases {
         let mut expired = ExpiredPopLeases::default();
         let (mut found, mut free) = (0, Vec::new());
-        for entry in &self.by_expiry {
+        for entry in &self.batches_by_expiry {
             let (until, id) = *entry;
             if until > now || found >= most {
                 break;
@@ -429,7 +434,7 @@ impl QueuePopLeases {
             let Some(batch) = self.batches.get(&id) else {
                 continue;
             };
-            if batch.order.is_some() {
+            if batch.ordered_pop_info.is_some() {
                 free.push(*entry);
                 continue;
             }
@@ -439,7 +444,7 @@ impl QueuePopLeases {
         }
         expired.unblocks_ordered_queue = !free.is_empty();
         for entry in free {
-            self.by_expiry.remove(&entry);
+            self.batches_by_expiry.remove(&entry);
         }
         expired
     }
@@ -515,13 +520,17 @@ impl QueuePopLeases {
     }
 
     /// Lets the leases that have a holder last at least until this time, and returns them.
-    pub fn prolong_held(&mut self, until: i64) -> Vec<(AutoRenewConsumerId, PopBatchId)> {
+    pub fn prolong_held(&mut self, until: i64) -> Vec<(PopAutoRenewConsumerId, PopBatchId)> {
         let mut held = Vec::new();
         for (id, batch) in &mut self.batches {
-            let Some(holder) = batch.holder else { continue };
-            self.by_expiry.remove(&(batch.invisible_until_ms, *id));
+            let Some(holder) = batch.auto_renew_consumer else {
+                continue;
+            };
+            self.batches_by_expiry
+                .remove(&(batch.invisible_until_ms, *id));
             batch.invisible_until_ms = batch.invisible_until_ms.max(until);
-            self.by_expiry.insert((batch.invisible_until_ms, *id));
+            self.batches_by_expiry
+                .insert((batch.invisible_until_ms, *id));
             held.push((holder, *id));
         }
         held
@@ -530,15 +539,16 @@ impl QueuePopLeases {
     /// Whether the queue was last read in order.
     pub fn is_ordered(&self) -> bool {
         let first = self.batches.values().next();
-        first.is_some_and(|batch| batch.order.is_some())
+        first.is_some_and(|batch| batch.ordered_pop_info.is_some())
     }
 
     /// The queue is no longer read in order, so its messages go to the retry topic when their lease
     /// has ended.
     pub fn forget_order(&mut self) {
         for (id, batch) in &mut self.batches {
-            if batch.order.take().is_some() {
-                self.by_expiry.insert((batch.invisible_until_ms, *id));
+            if batch.ordered_pop_info.take().is_some() {
+                self.batches_by_expiry
+                    .insert((batch.invisible_until_ms, *id));
             }
         }
     }
@@ -565,7 +575,7 @@ impl QueuePopLeases {
         match change {
             PopLeaseChange::Restarted { next } => *self = Self::new(*next),
             PopLeaseChange::Leased { id, batch, next } => {
-                if batch.order.is_some() {
+                if batch.ordered_pop_info.is_some() {
                     // A message of an ordered queue is handed out again while its last batch is
                     // still here.
                     for (_, offset) in batch.messages(id.start_offset) {
@@ -574,9 +584,11 @@ impl QueuePopLeases {
                 }
                 self.next_pop_offset = self.next_pop_offset.max(*next);
                 if let Some(before) = self.batches.insert(*id, batch.clone()) {
-                    self.by_expiry.remove(&(before.invisible_until_ms, *id));
+                    self.batches_by_expiry
+                        .remove(&(before.invisible_until_ms, *id));
                 }
-                self.by_expiry.insert((batch.invisible_until_ms, *id));
+                self.batches_by_expiry
+                    .insert((batch.invisible_until_ms, *id));
             }
             PopLeaseChange::Released { id, messages } => self.take(*id, *messages),
         }
@@ -587,7 +599,7 @@ impl QueuePopLeases {
             batch.unacked_bits &= !messages;
             if batch.unacked_bits == 0 {
                 let until = batch.invisible_until_ms;
-                self.by_expiry.remove(&(until, id));
+                self.batches_by_expiry.remove(&(until, id));
                 self.batches.remove(&id);
             }
         }

@@ -21,9 +21,10 @@
 use std::num::NonZeroU64;
 
 use super::queue::{
-    AutoRenewConsumerId, LeasedPopBatch, MAX_BATCH, OrderedPopBatchInfo, PopBatchId, PopLeaseChange,
+    LeasedPopBatch, MAX_BATCH, OrderedPopBatchInfo, PopAutoRenewConsumerId, PopBatchId,
+    PopLeaseChange,
 };
-use super::{PopQueueId, PopTopicKind};
+use super::{PopQueueId, PopSourceTopicKind};
 
 const VERSION: u8 = 2;
 
@@ -114,9 +115,9 @@ impl PopLeaseRecordWriter {
                 self.put(&next.to_be_bytes());
             }
             PopLeaseChange::Leased { id, batch, next } => {
-                let flags = (u8::from(batch.order.is_some()) * flag::ORDERED)
-                    | (u8::from(batch.is_suspended) * flag::SUSPENDED)
-                    | (u8::from(batch.holder.is_some()) * flag::HAS_HOLDER);
+                let flags = (u8::from(batch.ordered_pop_info.is_some()) * flag::ORDERED)
+                    | (u8::from(batch.skips_reconsume_increment) * flag::SUSPENDED)
+                    | (u8::from(batch.auto_renew_consumer.is_some()) * flag::HAS_HOLDER);
                 self.put(&[kind::LEASED, flags]);
                 self.id(*id);
                 self.put(&batch.invisible_until_ms.to_be_bytes());
@@ -126,7 +127,7 @@ impl PopLeaseRecordWriter {
                 for distance in &batch.offset_diffs {
                     self.put(&distance.to_be_bytes());
                 }
-                if let Some(order) = &batch.order {
+                if let Some(order) = &batch.ordered_pop_info {
                     self.body.push(count(order.reconsume_times.len()));
                     for repeats in &order.reconsume_times {
                         self.put(&repeats.to_be_bytes());
@@ -137,7 +138,7 @@ impl PopLeaseRecordWriter {
                     self.body.push(attempt);
                     self.put(&order.attempt_id.as_bytes()[..attempt.into()]);
                 }
-                if let Some(holder) = batch.holder {
+                if let Some(holder) = batch.auto_renew_consumer {
                     self.put(&holder.0.get().to_be_bytes());
                 }
             }
@@ -203,9 +204,9 @@ pub fn read<'a>(
             _ => return Err(MalformedPopLeaseRecord),
         }
         let topic_kind = match fields.byte()? {
-            0 => PopTopicKind::Topic,
-            1 => PopTopicKind::Retry,
-            2 => PopTopicKind::RetryV2,
+            0 => PopSourceTopicKind::Topic,
+            1 => PopSourceTopicKind::Retry,
+            2 => PopSourceTopicKind::RetryV2,
             _ => return Err(MalformedPopLeaseRecord),
         };
         let id = i32::from_be_bytes(fields.array()?);
@@ -299,7 +300,9 @@ impl<'a> PopLeaseRecordReader<'a> {
         };
         let holder = if flags & flag::HAS_HOLDER != 0 {
             let holder = NonZeroU64::new(u64::from_be_bytes(self.array()?));
-            Some(AutoRenewConsumerId(holder.ok_or(MalformedPopLeaseRecord)?))
+            Some(PopAutoRenewConsumerId(
+                holder.ok_or(MalformedPopLeaseRecord)?,
+            ))
         } else {
             None
         };
@@ -312,9 +315,9 @@ impl<'a> PopLeaseRecordReader<'a> {
             invisible_until_ms,
             unacked_bits,
             offset_diffs,
-            order,
-            holder,
-            is_suspended: flags & flag::SUSPENDED != 0,
+            ordered_pop_info: order,
+            auto_renew_consumer: holder,
+            skips_reconsume_increment: flags & flag::SUSPENDED != 0,
         };
         Ok(PopLeaseChange::Leased { id, batch, next })
     }

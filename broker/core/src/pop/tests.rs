@@ -6,11 +6,11 @@ use super::record::{MalformedPopLeaseRecord, PopLeaseRecordEntry, PopLeaseRecord
 use super::*;
 
 const TOPIC: PopQueueId = PopQueueId {
-    topic_kind: PopTopicKind::Topic,
+    topic_kind: PopSourceTopicKind::Topic,
     id: 0,
 };
 const RETRY: PopQueueId = PopQueueId {
-    topic_kind: PopTopicKind::Retry,
+    topic_kind: PopSourceTopicKind::Retry,
     id: 0,
 };
 const INVISIBLE: i64 = 1_000;
@@ -183,7 +183,7 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
             PopLeaseChange::Leased {
                 id,
                 batch: LeasedPopBatch {
-                    holder: NonZeroU64::new(u64::MAX).map(AutoRenewConsumerId),
+                    auto_renew_consumer: NonZeroU64::new(u64::MAX).map(PopAutoRenewConsumerId),
                     ..batch(&[7, 8], Some(order))
                 },
                 next: 9,
@@ -196,7 +196,7 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
             PopLeaseChange::Leased {
                 id,
                 batch: LeasedPopBatch {
-                    is_suspended: true,
+                    skips_reconsume_increment: true,
                     ..batch(&[7], None)
                 },
                 next: 9,
@@ -248,17 +248,17 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
 
 #[test]
 fn the_retry_topic_of_a_pop_names_group_and_topic() {
-    assert_eq!(PopTopicKind::Retry.topic("G", "T"), "%RETRY%G_T");
-    assert_eq!(PopTopicKind::RetryV2.topic("G", "T"), "%RETRY%G+T");
+    assert_eq!(PopSourceTopicKind::Retry.topic("G", "T"), "%RETRY%G_T");
+    assert_eq!(PopSourceTopicKind::RetryV2.topic("G", "T"), "%RETRY%G+T");
     for source in [
-        PopTopicKind::Topic,
-        PopTopicKind::Retry,
-        PopTopicKind::RetryV2,
+        PopSourceTopicKind::Topic,
+        PopSourceTopicKind::Retry,
+        PopSourceTopicKind::RetryV2,
     ] {
         let stored = source.topic("a_b", "c_d").into_owned();
         assert_eq!(source.original("a_b", &stored), Some("c_d"));
     }
-    assert_eq!(PopTopicKind::Retry.original("G", "T"), None);
+    assert_eq!(PopSourceTopicKind::Retry.original("G", "T"), None);
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn leases_are_void_when_they_must_be_read_again() {
 
 #[test]
 fn holders_are_read_from_a_summary_and_claim_their_batches_once() {
-    let holder = |number| AutoRenewConsumerId(NonZeroU64::new(number).unwrap());
+    let holder = |number| PopAutoRenewConsumerId(NonZeroU64::new(number).unwrap());
     let mut queue = QueuePopLeases::new(0);
     let ids = [0, 1, 2].map(|offset| leased(&mut queue, &[offset], offset + 1, 0));
     for (id, number) in [(ids[0], u64::MAX), (ids[2], 2)] {

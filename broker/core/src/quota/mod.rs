@@ -60,24 +60,24 @@ pub struct QuotaExceeded {
 #[derive(Debug, Default)]
 pub struct QuotaCounters {
     /// For a rate: messages or bytes so far. Otherwise: the current connections or polls.
-    pub used: AtomicU64,
+    pub usage: AtomicU64,
     /// Requests that had to wait.
-    pub delayed: AtomicU64,
+    pub delayed_count: AtomicU64,
     /// The sum of their waits.
-    pub delay_us: AtomicU64,
+    pub total_delay_us: AtomicU64,
     /// Requests that were refused.
-    pub refused: AtomicU64,
+    pub refused_count: AtomicU64,
 }
 
-type QuotaCounterSet = [QuotaCounters; QuotaKind::ALL.len()];
+type QuotaCountersByKind = [QuotaCounters; QuotaKind::ALL.len()];
 
 /// The quota of one user or topic, and how much of it is used.
 pub struct QuotaLimiter {
     scope: QuotaScope,
     quota: Quota,
     /// By [`QuotaKind`], whose first four are the rates.
-    rates: [Option<QuotaRateLimiter>; 4],
-    counters: Arc<QuotaCounterSet>,
+    rate_limiters: [Option<QuotaRateLimiter>; 4],
+    counters: Arc<QuotaCountersByKind>,
 }
 
 impl std::fmt::Debug for QuotaLimiter {
@@ -98,7 +98,7 @@ impl QuotaLimiter {
             Arc::new(Self {
                 scope,
                 quota,
-                rates: std::array::from_fn(|at| {
+                rate_limiters: std::array::from_fn(|at| {
                     quota.get(QuotaKind::ALL[at]).map(QuotaRateLimiter::new)
                 }),
                 counters: before.map_or_else(Arc::default, |before| Arc::clone(&before.counters)),
@@ -123,22 +123,26 @@ impl QuotaLimiter {
 
     #[inline]
     fn is_prepaid(&self, kind: QuotaKind, units: u64) -> bool {
-        let rate = self.rates[kind as usize].as_ref();
+        let rate = self.rate_limiters[kind as usize].as_ref();
         rate.is_none_or(|rate| rate.is_prepaid(units))
     }
 
     /// Counts messages or bytes, if their rate is limited.
     #[inline]
     fn count(&self, kind: QuotaKind, units: u64, charge: impl FnOnce(&QuotaRateLimiter, u64)) {
-        if let Some(rate) = &self.rates[kind as usize] {
+        if let Some(rate) = &self.rate_limiters[kind as usize] {
             charge(rate, units);
-            self.counters(kind).used.fetch_add(units, Ordering::Relaxed);
+            self.counters(kind)
+                .usage
+                .fetch_add(units, Ordering::Relaxed);
         }
     }
 
     #[cold]
     fn refuse(&self, kind: QuotaKind) -> QuotaExceeded {
-        self.counters(kind).refused.fetch_add(1, Ordering::Relaxed);
+        self.counters(kind)
+            .refused_count
+            .fetch_add(1, Ordering::Relaxed);
         let limit = self.quota.get(kind);
         QuotaExceeded {
             scope: self.scope,
@@ -149,7 +153,7 @@ impl QuotaLimiter {
 
     fn take_slot(&self, kind: QuotaKind, limit: u64) -> Result<QuotaPermit, QuotaExceeded> {
         let one_more = |used| (used < limit).then_some(used + 1);
-        let used = &self.counters(kind).used;
+        let used = &self.counters(kind).usage;
         match used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
             Ok(_) => Ok(QuotaPermit {
                 counters: Arc::clone(&self.counters),
@@ -163,13 +167,13 @@ impl QuotaLimiter {
 /// One connection or waiting poll, which counts until this is dropped.
 #[derive(Debug)]
 struct QuotaPermit {
-    counters: Arc<QuotaCounterSet>,
+    counters: Arc<QuotaCountersByKind>,
     kind: QuotaKind,
 }
 
 impl Drop for QuotaPermit {
     fn drop(&mut self) {
-        let used = &self.counters[self.kind as usize].used;
+        let used = &self.counters[self.kind as usize].usage;
         used.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -337,7 +341,7 @@ impl<'a> RequestQuotas<'a> {
         let mut longest = None;
         self.each(|limiter| {
             for kind in kinds {
-                let rate = limiter.rates[kind as usize].as_ref();
+                let rate = limiter.rate_limiters[kind as usize].as_ref();
                 let delay_ns = rate.map_or(0, |rate| rate.delay_ns(now_ns));
                 if delay_ns > longest.map_or(0, |(_, _, ns)| ns) {
                     longest = Some((limiter, kind, delay_ns));
@@ -362,7 +366,9 @@ impl<'a> RequestQuotas<'a> {
             return Err(limiter.refuse(kind));
         }
         let QuotaCounters {
-            delayed, delay_us, ..
+            delayed_count: delayed,
+            total_delay_us: delay_us,
+            ..
         } = limiter.counters(kind);
         delayed.fetch_add(1, Ordering::Relaxed);
         delay_us.fetch_add(delay_ns / 1_000, Ordering::Relaxed);

@@ -46,10 +46,10 @@ impl governor::clock::Clock for RateLimiterClock {
 /// Times are nanoseconds of the monotonic clock.
 pub(super) struct QuotaRateLimiter {
     limiter: RateLimiter<NotKeyed, InMemoryState, RateLimiterClock, StateInformationMiddleware>,
-    units_per_cell: u64,
-    cell_ns: u64,
+    units_per_token: u64,
+    token_interval_ns: u64,
     /// When the next request may pass.
-    ready_at_ns: AtomicU64,
+    next_allowed_at_ns: AtomicU64,
     /// Units that the account has been charged for and no request has used. It is negative if
     /// several threads took the last ones.
     prepaid_units: AtomicI64,
@@ -66,9 +66,9 @@ impl QuotaRateLimiter {
         let state = InMemoryState::default();
         Self {
             limiter: RateLimiter::new(period.allow_burst(CAPACITY), state, RateLimiterClock),
-            units_per_cell,
-            cell_ns,
-            ready_at_ns: AtomicU64::new(0),
+            units_per_token: units_per_cell,
+            token_interval_ns: cell_ns,
+            next_allowed_at_ns: AtomicU64::new(0),
             prepaid_units: AtomicI64::new(0),
         }
     }
@@ -76,7 +76,7 @@ impl QuotaRateLimiter {
     /// How long a request has to wait for those before it.
     #[inline]
     pub(super) fn delay_ns(&self, now_ns: u64) -> u64 {
-        let ready_at_ns = self.ready_at_ns.load(Ordering::Relaxed);
+        let ready_at_ns = self.next_allowed_at_ns.load(Ordering::Relaxed);
         ready_at_ns.saturating_sub(now_ns)
     }
 
@@ -97,17 +97,18 @@ impl QuotaRateLimiter {
     pub(super) fn charge(&self, units: u64, now_ns: u64) {
         self.use_prepaid(units);
         let unpaid = self.prepaid_units.fetch_max(0, Ordering::Relaxed).min(0);
-        let cells = unpaid.unsigned_abs().div_ceil(self.units_per_cell);
+        let cells = unpaid.unsigned_abs().div_ceil(self.units_per_token);
         let Some(owed_ns) = self.debit(cells, now_ns) else {
             return;
         };
         if owed_ns > BURST_NS {
             let ready_at_ns = now_ns + owed_ns - BURST_NS;
-            self.ready_at_ns.fetch_max(ready_at_ns, Ordering::Relaxed);
+            self.next_allowed_at_ns
+                .fetch_max(ready_at_ns, Ordering::Relaxed);
         } else if owed_ns + ADVANCE_NS <= BURST_NS {
-            let cells = ADVANCE_NS / self.cell_ns;
+            let cells = ADVANCE_NS / self.token_interval_ns;
             self.debit(cells, now_ns);
-            let units = (cells * self.units_per_cell).cast_signed();
+            let units = (cells * self.units_per_token).cast_signed();
             self.prepaid_units.fetch_add(units, Ordering::Relaxed);
         }
     }
@@ -121,6 +122,6 @@ impl QuotaRateLimiter {
             Ok(Ok(account)) => account.remaining_burst_capacity(),
             _ => 0,
         };
-        Some(u64::from(CAPACITY.get() - free) * self.cell_ns)
+        Some(u64::from(CAPACITY.get() - free) * self.token_interval_ns)
     }
 }

@@ -94,7 +94,7 @@ fn connections_and_polls_count_until_they_end_also_after_a_change_of_the_quota()
     assert!(both.admit_connection(&second).is_err());
     assert!(both.admit_waiting_poll().is_err());
     for kind in [Connections, WaitingPolls] {
-        assert_eq!(user.counters(kind).used.load(Ordering::Relaxed), 1);
+        assert_eq!(user.counters(kind).usage.load(Ordering::Relaxed), 1);
     }
 
     let changed = topic.quota().with(BytesIn, 1);

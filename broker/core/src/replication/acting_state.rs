@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use runtime::sync::{Condvar, Mutex};
 
-use crate::service::ServiceSignal;
+use crate::service::ServiceWakeupSignal;
 
 /// The state of a slave's work for its master.
 #[derive(Debug, Default)]
 pub struct ActingMasterState {
     inner: Mutex<ActingMasterInner>,
     changed: Condvar,
-    signal: Arc<ServiceSignal>,
+    signal: Arc<ServiceWakeupSignal>,
 }
 
 #[derive(Debug, Default)]
@@ -60,7 +60,7 @@ impl ActingMasterState {
     }
 
     /// Woken when a master returns.
-    pub fn signal(&self) -> &Arc<ServiceSignal> {
+    pub fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.signal
     }
 }

@@ -28,7 +28,7 @@ pub fn required_replicas(config: &BrokerConfig) -> usize {
 
 /// Why the controller has not accepted a heartbeat.
 #[derive(Debug, thiserror::Error)]
-pub enum HeartbeatError {
+pub enum ControllerHeartbeatError {
     #[error(transparent)]
     Invoke(#[from] InvokeError),
     #[error("the name servers have no leader: a majority of them must run")]
@@ -49,33 +49,33 @@ pub enum HeartbeatError {
 /// The member, and its contact with the controller.
 #[derive(Debug)]
 pub struct ControllerModeReplicaState {
-    replica: Mutex<ReplicaFailoverStateMachine>,
-    contact: Mutex<ControllerHeartbeatStatus>,
+    failover_state_machine: Mutex<ReplicaFailoverStateMachine>,
+    heartbeat_status: Mutex<ControllerHeartbeatStatus>,
 }
 
 #[derive(Debug, Default)]
 struct ControllerHeartbeatStatus {
     answered_at: Option<Duration>,
-    error: Option<HeartbeatError>,
+    error: Option<ControllerHeartbeatError>,
 }
 
 impl ControllerModeReplicaState {
     /// For a member that has sent no heartbeat yet.
     pub fn new(member: ReplicaFailoverStateMachine) -> Self {
         Self {
-            replica: Mutex::new(member),
-            contact: Mutex::default(),
+            failover_state_machine: Mutex::new(member),
+            heartbeat_status: Mutex::default(),
         }
     }
 
     /// Locks the member. Only the replication thread changes it.
     pub fn replica(&self) -> MutexGuard<'_, ReplicaFailoverStateMachine> {
-        self.replica.lock()
+        self.failover_state_machine.lock()
     }
 
     /// Notes the time of a response on the monotonic clock, or why there was none.
-    pub fn set_controller_contact(&self, result: Result<Duration, HeartbeatError>) {
-        let mut contact = self.contact.lock();
+    pub fn set_controller_contact(&self, result: Result<Duration, ControllerHeartbeatError>) {
+        let mut contact = self.heartbeat_status.lock();
         contact.answered_at = result.as_ref().ok().copied().or(contact.answered_at);
         contact.error = result.err();
     }
@@ -83,7 +83,7 @@ impl ControllerModeReplicaState {
     /// Why the controller has not answered recently; `None` if it has.
     pub fn controller_error(&self, now: Duration) -> Option<String> {
         let timeout = self.replica().election_timeout().duration();
-        let contact = self.contact.lock();
+        let contact = self.heartbeat_status.lock();
         let is_recent = |at| now.saturating_sub(at) < timeout;
         (!contact.answered_at.is_some_and(is_recent)).then(|| match &contact.error {
             Some(error) => format!("the controller does not answer: {error}"),

@@ -34,14 +34,14 @@ pub struct HaClientStatus {
     pub failure_count: u64,
     /// Whether the master's log was refused because the two logs have nothing in common; `None` if
     /// they were not compared yet.
-    pub is_master_log_refused: Option<bool>,
+    pub is_master_log_unrelated: Option<bool>,
     /// Bytes that were cut off this log because the master did not have them.
     pub truncated_bytes: u64,
 }
 
 /// Why a slave with a fixed role is not ready.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SlaveNotReady {
+pub enum SlaveNotReadyReason {
     /// The connection is not open; with [`HaClientStatus::disconnect_reason`].
     #[error("not connected to its master: {}", .0.as_deref().unwrap_or("not tried yet"))]
     Disconnected(Option<String>),
@@ -76,8 +76,8 @@ impl SharedHaClientStatus {
             ha_client.failure_count += 1;
             ha_client.bytes_per_second = 0;
             // The next connection compares the logs again. Until then a refused log stays refused.
-            ha_client.is_master_log_refused =
-                ha_client.is_master_log_refused.filter(|refused| *refused);
+            ha_client.is_master_log_unrelated =
+                ha_client.is_master_log_unrelated.filter(|refused| *refused);
             ha_client.disconnect_reason = Some(problem);
         });
     }
@@ -98,17 +98,17 @@ impl SharedHaClientStatus {
     }
 
     /// Ready if the connection is open and the slave is at most `max_lag` bytes behind.
-    pub fn ready(&self, own_end: u64, max_lag: u64) -> Result<(), SlaveNotReady> {
+    pub fn ready(&self, own_end: u64, max_lag: u64) -> Result<(), SlaveNotReadyReason> {
         let ha_client = self.0.lock();
         if !ha_client.connected {
-            return Err(SlaveNotReady::Disconnected(
+            return Err(SlaveNotReadyReason::Disconnected(
                 ha_client.disconnect_reason.clone(),
             ));
         }
         match ha_client.master_max_offset {
-            None => Err(SlaveNotReady::MasterEndUnknown),
+            None => Err(SlaveNotReadyReason::MasterEndUnknown),
             Some(end) if end.saturating_sub(own_end) > max_lag => {
-                Err(SlaveNotReady::Lagging(end - own_end))
+                Err(SlaveNotReadyReason::Lagging(end - own_end))
             }
             Some(_) => Ok(()),
         }

@@ -25,11 +25,11 @@ pub struct MetadataSyncState {
     /// The connection of the master's last response.
     master_connection: Mutex<Option<Arc<Connection>>>,
     is_master_responding: AtomicBool,
-    is_initial_copy: AtomicBool,
+    is_initial_sync: AtomicBool,
     /// The oldest file of the log, while retention waits for the master to copy what waits in it.
     pub retention_blocked_range: Mutex<Option<Range<u64>>>,
     /// The master needs nothing below this position any more.
-    pub deletable_phy_offset: AtomicU64,
+    pub deletable_below_phy_offset: AtomicU64,
     /// When all metadata was last copied, in ms since 1970; 0 for never.
     last_sync_ms: AtomicI64,
 }
@@ -65,12 +65,12 @@ impl MetadataSyncState {
     /// Whether this copy has not caught up since it started or was emptied, so that its offsets may
     /// be far older than those that clients have seen.
     pub fn is_initial_copy(&self) -> bool {
-        self.is_initial_copy.load(Ordering::Acquire)
+        self.is_initial_sync.load(Ordering::Acquire)
     }
 
     /// See [`Self::is_initial_copy`].
     pub fn set_filling(&self, is_filling: bool) {
-        self.is_initial_copy.store(is_filling, Ordering::Release);
+        self.is_initial_sync.store(is_filling, Ordering::Release);
     }
 
     /// Whether the master has answered the last request and the connection is still open.

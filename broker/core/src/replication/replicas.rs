@@ -13,7 +13,7 @@ use store::Clock;
 
 /// The conditions for an acknowledgement by a synchronous master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InSyncPolicy {
+pub struct InSyncReplicaPolicy {
     /// Number of copies, including the master's own.
     pub in_sync_replicas: usize,
     /// Least number of copies that must be in sync.
@@ -26,7 +26,7 @@ pub struct InSyncPolicy {
     pub max_gap_bytes: u64,
 }
 
-impl InSyncPolicy {
+impl InSyncReplicaPolicy {
     /// The rule from these keys. At least one slave must have the message, as in 4.9.
     pub fn new(config: &BrokerConfig) -> Self {
         let count = |n: i32| usize::try_from(n).unwrap_or(0).max(2);
@@ -42,7 +42,7 @@ impl InSyncPolicy {
 
 /// The result of all slaves' reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InSyncStatus {
+pub struct InSyncReplicaStatus {
     /// Number of connected slaves that are in sync.
     pub in_sync_slaves: usize,
     /// Position up to which enough slaves have the log; `None` if too few are connected.
@@ -51,7 +51,7 @@ pub struct InSyncStatus {
 
 /// `acked` are the positions that the connected slaves have reported; `end` is the end of the
 /// master's log.
-pub fn evaluate(acked: &mut [u64], end: u64, rule: &InSyncPolicy) -> InSyncStatus {
+pub fn evaluate(acked: &mut [u64], end: u64, rule: &InSyncReplicaPolicy) -> InSyncReplicaStatus {
     acked.sort_unstable_by(|a, b| b.cmp(a));
     let in_sync_slaves = acked
         .iter()
@@ -66,7 +66,7 @@ pub fn evaluate(acked: &mut [u64], end: u64, rule: &InSyncPolicy) -> InSyncStatu
     if rule.needs_all_acks {
         slaves = in_sync_slaves.max(rule.min_in_sync_replicas - 1);
     }
-    InSyncStatus {
+    InSyncReplicaStatus {
         in_sync_slaves,
         replicated_offset: acked.get(slaves - 1).copied(),
     }
@@ -118,13 +118,13 @@ pub struct SlaveReplicaSet {
     /// The highest position that enough slaves have ever reported.
     max_replicated_offset: AtomicU64,
     /// End of the lease of an asynchronous elected master, in ms on the monotonic clock; else 0.
-    lease_until_ms: AtomicU64,
+    master_lease_until_ms: AtomicU64,
     has_enough_in_sync: AtomicBool,
     /// Like `max_replicated_offset`, with the slaves that are in sync now, or [`NONE`].
-    in_sync_offset: AtomicI64,
+    in_sync_replicated_offset: AtomicI64,
     /// Addresses of slaves that have asked this broker whether it is their master: the address for
     /// brokers, by the address for clients.
-    slave_addresses: Mutex<BTreeMap<String, String>>,
+    internal_by_external_address: Mutex<BTreeMap<String, String>>,
 }
 
 impl SlaveReplicaSet {
@@ -134,10 +134,10 @@ impl SlaveReplicaSet {
             clock,
             slaves: Mutex::default(),
             max_replicated_offset: AtomicU64::new(0),
-            lease_until_ms: AtomicU64::new(0),
+            master_lease_until_ms: AtomicU64::new(0),
             has_enough_in_sync: AtomicBool::new(true),
-            in_sync_offset: AtomicI64::new(NONE),
-            slave_addresses: Mutex::default(),
+            in_sync_replicated_offset: AtomicI64::new(NONE),
+            internal_by_external_address: Mutex::default(),
         }
     }
 
@@ -147,7 +147,7 @@ impl SlaveReplicaSet {
         let until = lease_until.map_or(0, |until| until.as_millis() as u64);
         self.max_replicated_offset
             .store(replicated, Ordering::Release);
-        self.lease_until_ms.store(until, Ordering::Release);
+        self.master_lease_until_ms.store(until, Ordering::Release);
         self.has_enough_in_sync.store(has_enough, Ordering::Release);
     }
 
@@ -159,7 +159,7 @@ impl SlaveReplicaSet {
     /// Notes the addresses of a slave that has asked this broker. Name servers know only its
     /// address for clients.
     pub fn record_slave_address(&self, for_clients: &str, for_brokers: &str) {
-        let mut callers = self.slave_addresses.lock();
+        let mut callers = self.internal_by_external_address.lock();
         if callers.len() < MAX_CALLERS || callers.contains_key(for_clients) {
             callers.insert(for_clients.to_owned(), for_brokers.to_owned());
         }
@@ -168,7 +168,10 @@ impl SlaveReplicaSet {
     /// The address for brokers of a slave, by its address for clients; `None` if the slave has
     /// never asked.
     pub fn address_for_brokers(&self, for_clients: &str) -> Option<String> {
-        self.slave_addresses.lock().get(for_clients).cloned()
+        self.internal_by_external_address
+            .lock()
+            .get(for_clients)
+            .cloned()
     }
 
     /// Adds a connected slave.
@@ -187,7 +190,7 @@ impl SlaveReplicaSet {
     }
 
     /// Computes the result of all reports again. Returns true if the replicated position has moved.
-    pub fn evaluate(&self, end: u64, rule: &InSyncPolicy) -> bool {
+    pub fn evaluate(&self, end: u64, rule: &InSyncReplicaPolicy) -> bool {
         let list = self.slaves.lock();
         let mut acked: smallvec::SmallVec<[u64; 8]> = list
             .iter()
@@ -197,7 +200,8 @@ impl SlaveReplicaSet {
         let current = verdict
             .replicated_offset
             .map_or(NONE, |p| i64::try_from(p).unwrap_or(i64::MAX));
-        self.in_sync_offset.store(current, Ordering::Release);
+        self.in_sync_replicated_offset
+            .store(current, Ordering::Release);
         match verdict.replicated_offset {
             Some(reached) => {
                 self.max_replicated_offset
@@ -211,7 +215,7 @@ impl SlaveReplicaSet {
     /// Position up to which enough slaves have the log. Everything before it stays acknowledged,
     /// whatever happens to the slaves. A master with a lease needs no slave, so it has no limit.
     pub fn replicated_position(&self) -> u64 {
-        let lease_until_ms = self.lease_until_ms.load(Ordering::Acquire);
+        let lease_until_ms = self.master_lease_until_ms.load(Ordering::Acquire);
         if lease_until_ms > 0 && self.clock.monotonic() < Duration::from_millis(lease_until_ms) {
             return u64::MAX;
         }
@@ -227,7 +231,7 @@ impl SlaveReplicaSet {
 
     /// Whether enough slaves are connected and in sync.
     pub fn available(&self, end: u64, max_gap: u64) -> bool {
-        let current = self.in_sync_offset.load(Ordering::Acquire);
+        let current = self.in_sync_replicated_offset.load(Ordering::Acquire);
         u64::try_from(current).is_ok_and(|reached| end.saturating_sub(reached) <= max_gap)
     }
 }
@@ -236,12 +240,12 @@ impl SlaveReplicaSet {
 mod tests {
     use super::*;
 
-    fn rule(text: &str) -> InSyncPolicy {
+    fn rule(text: &str) -> InSyncReplicaPolicy {
         let mut config = BrokerConfig::default();
         config
             .apply_file(std::path::Path::new("x"), text.as_bytes())
             .unwrap();
-        InSyncPolicy::new(&config)
+        InSyncReplicaPolicy::new(&config)
     }
 
     fn verdict(acked: &[u64], text: &str) -> (usize, Option<u64>) {

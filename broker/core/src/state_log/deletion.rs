@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use protocol::lite::parse_queue_name;
-use store::{DiskReservePriority, PutError, StoreError};
+use store::{AppendPriorityOnFullDisk, PutError, StoreError};
 
 use super::record::StateLogRow;
 use super::{StateLog, StateLogInner};
@@ -14,9 +14,9 @@ use super::{StateLog, StateLogInner};
 /// A deleted topic that still has its queues.
 pub(super) struct PendingTopicDeletion {
     topic: String,
-    phy_offset: u64,
+    deletion_phy_offset: u64,
     /// `None` while the deletion is left to the next snapshot.
-    pub(super) end_phy_offset: Option<u64>,
+    pub(super) record_end_phy_offset: Option<u64>,
 }
 
 impl StateLogInner {
@@ -48,7 +48,7 @@ impl StateLog {
         self.prepare_deletion(&mut inner)?;
         let config = metadata.topics.table().get(topic).map(|t| t.config.clone());
         metadata.topics.delete(topic)?;
-        inner.unlogged_deletions.extend(config);
+        inner.topic_deletions_to_append.extend(config);
         drop(inner);
         end_consumption();
         let mut inner = self.inner.lock();
@@ -59,7 +59,9 @@ impl StateLog {
             position: None,
         };
         let position = self.write_or_defer(&mut inner, row);
-        inner.unlogged_deletions.retain(|t| t.topic_name != topic);
+        inner
+            .topic_deletions_to_append
+            .retain(|t| t.topic_name != topic);
         if position.is_none() && !self.is_writer() {
             // The role or the lease has ended meanwhile, so no snapshot will have it.
             self.unblock(topic);
@@ -74,11 +76,11 @@ impl StateLog {
         let end = self.store.appended_offset();
         let deletion = PendingTopicDeletion {
             topic: topic.to_owned(),
-            phy_offset: position.unwrap_or(end),
-            end_phy_offset: position.map(|_| end),
+            deletion_phy_offset: position.unwrap_or(end),
+            record_end_phy_offset: position.map(|_| end),
         };
-        self.forget_topic(topic, deletion.phy_offset);
-        inner.metadata_end_offset = Some(end);
+        self.forget_topic(topic, deletion.deletion_phy_offset);
+        inner.metadata_end_phy_offset = Some(end);
         inner.pending_deletions.push(deletion);
         Ok(())
     }
@@ -102,7 +104,7 @@ impl StateLog {
         if !self.is_writer() {
             return Err(PutError::NotLeader);
         }
-        (self.store).check_writable(DiskReservePriority::Essential, || 0)?;
+        (self.store).check_writable(AppendPriorityOnFullDisk::Essential, || 0)?;
         self.prepare_append(inner)
     }
 
@@ -122,11 +124,14 @@ impl StateLog {
         // Checked after the offsets were read: the next master may confirm other records there.
         if self.is_writer() {
             inner.pending_deletions.retain(|deletion| {
-                if deletion.end_phy_offset.is_none_or(|end| end > safe_until) {
+                if deletion
+                    .record_end_phy_offset
+                    .is_none_or(|end| end > safe_until)
+                {
                     self.store.request_flush();
                     return true;
                 }
-                self.note_deleted_queues(deletion.phy_offset);
+                self.note_deleted_queues(deletion.deletion_phy_offset);
                 if let Err(error) = self.store.delete_topic(&deletion.topic) {
                     result = Err(error);
                     return true;
@@ -141,7 +146,9 @@ impl StateLog {
     /// On a former writer: leaves the pending deletions to the records that its log keeps.
     pub(super) fn abandon_deletions(&self, inner: &mut StateLogInner) {
         for deletion in inner.pending_deletions.drain(..) {
-            self.topic_deletion_offsets.write().remove(&deletion.topic);
+            self.deletion_phy_offset_by_topic
+                .write()
+                .remove(&deletion.topic);
             self.unblock(&deletion.topic);
         }
     }
@@ -149,7 +156,7 @@ impl StateLog {
     fn unblock(&self, topic: &str) {
         self.store.set_topic_blocked(topic, false);
         if let Some(metadata) = self.metadata.get() {
-            metadata.unlogged.end_topic_deletion(topic);
+            metadata.changes_pending_state_log.end_topic_deletion(topic);
         }
     }
 }

@@ -7,9 +7,9 @@ use runtime::sync::Mutex;
 /// Log positions of due messages that another master has stored, while others of their batch still
 /// wait. Whichever member delivers next takes them over, and skips these messages.
 #[derive(Debug, Default)]
-pub struct EscapedMessageOffsets(Mutex<BTreeSet<u64>>);
+pub struct EscapedDueMessagePhyOffsets(Mutex<BTreeSet<u64>>);
 
-impl EscapedMessageOffsets {
+impl EscapedDueMessagePhyOffsets {
     /// All of them, in ascending order.
     pub fn to_vec(&self) -> Vec<u64> {
         self.0.lock().iter().copied().collect()
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn what_another_master_has_stored_is_not_sent_again() {
-        let escaped = EscapedMessageOffsets::default();
+        let escaped = EscapedDueMessagePhyOffsets::default();
         let send = |batch: &[u64], expected: &[usize], outcomes| {
             escaped.send_rest(batch, String::new, |unsent| {
                 assert_eq!(unsent, expected);

@@ -3,7 +3,9 @@
 use protocol::lite::parse_queue_name;
 use store::{PendingLightQueueRemoval, PutError};
 
-use super::record::{self, LightQueueOffsets, StateLogRow, StateRecordEncoder, StateRecordKind};
+use super::record::{
+    self, LightQueueOffsets, StateLogRecordEncoder, StateLogRecordKind, StateLogRow,
+};
 use super::{StateLog, StateLogInner};
 
 /// Limit of the names in one record of a removal. They are a property, which has 32 KiB at most.
@@ -14,7 +16,7 @@ impl StateLog {
     pub(super) fn snapshot_light_queues(
         &self,
         inner: &StateLogInner,
-        out: &mut StateRecordEncoder,
+        out: &mut StateLogRecordEncoder,
     ) {
         self.offsets.visit_idle(|group, page| {
             out.extend(LightQueueOffsets::chunks(&page).map(|offsets| {
@@ -54,7 +56,7 @@ impl StateLog {
         let queues = &queues[..fitting.count()];
         let mut inner = self.inner.lock();
         self.prepare_append(&mut inner)?;
-        let removal = self.with_record(StateRecordKind::Changes, record::NO_ROWS, |record| {
+        let removal = self.with_record(StateLogRecordKind::Changes, record::NO_ROWS, |record| {
             self.store.append_removal(record, queues)
         });
         self.store.drive();

@@ -11,34 +11,36 @@ use protocol::body::{DataVersion, TopicConfig};
 use serde::Serialize;
 
 use super::record::{MergedMetadataChanges, StateLogRow};
-use super::user_cipher::UserRecordCipher;
-use crate::access::users::User;
-use crate::metadata::changes::{MetadataChange, UnloggedMetadataChanges, UserChanges, json_size};
+use super::user_cipher::AclUserRecordCipher;
+use crate::access::users::AclUser;
+use crate::metadata::changes::{
+    AclUserTableChanges, MetadataChange, UnloggedMetadataChanges, json_size,
+};
 use crate::metadata::subscription::SubscriptionGroupManager;
 use crate::metadata::topic::{TopicConfigManager, validate_name};
-use crate::metadata::users::{UserManager, UserTable};
+use crate::metadata::users::{AclUserManager, AclUserTableSnapshot};
 
 /// The tables of topics, consumer groups and users.
 pub struct StateLogMetadataManagers {
     pub topics: Arc<TopicConfigManager>,
     pub groups: Arc<SubscriptionGroupManager>,
-    pub users: Arc<UserManager>,
+    pub users: Arc<AclUserManager>,
     /// The changes of these three.
-    pub unlogged: Arc<UnloggedMetadataChanges>,
+    pub changes_pending_state_log: Arc<UnloggedMetadataChanges>,
     /// Without it, users are not logged.
-    pub user_cipher: Option<UserRecordCipher>,
+    pub user_cipher: Option<AclUserRecordCipher>,
     /// Only decrypts, while the brokers' password changes.
-    pub other_user_cipher: Option<UserRecordCipher>,
+    pub alternate_user_cipher: Option<AclUserRecordCipher>,
 }
 
 /// The users of the newest snapshot and of the changes behind it.
 #[derive(Default)]
-pub(super) struct StateLogUserTable {
+pub(super) struct ReplayedAclUserTable {
     /// Rows that are not a part of `users` yet.
     pub(super) encrypted_rows: Vec<String>,
     version: Option<DataVersion>,
-    users: BTreeMap<String, User>,
-    has_rows_of_other_key: bool,
+    users: BTreeMap<String, AclUser>,
+    has_rows_of_other_cipher_key: bool,
     has_unreadable_rows: bool,
 }
 
@@ -74,7 +76,7 @@ impl StateLogMetadataManagers {
         ];
         let table = self.users.snapshot();
         tables.extend(chunks(table.users, limit).map(|users| {
-            MetadataChange::Users(UserChanges {
+            MetadataChange::Users(AclUserTableChanges {
                 version: table.data_version,
                 users,
                 deleted: Vec::new(),
@@ -102,7 +104,8 @@ impl StateLogMetadataManagers {
         if self.groups.rows() != groups {
             self.groups.replace(groups);
         }
-        self.unlogged.remove_first(self.unlogged.len());
+        self.changes_pending_state_log
+            .remove_first(self.changes_pending_state_log.len());
     }
 
     /// Each broker makes its system topics from its configuration, and a name becomes a directory.
@@ -113,26 +116,26 @@ impl StateLogMetadataManagers {
 
     /// Takes the users of the log if they are newer than the table. Returns whether the log then
     /// has what this broker would write into a snapshot.
-    pub(super) fn merge_users(&self, logged: &mut StateLogUserTable) -> bool {
+    pub(super) fn merge_users(&self, logged: &mut ReplayedAclUserTable) -> bool {
         for row in std::mem::take(&mut logged.encrypted_rows) {
             self.decrypt_users(&row, logged);
         }
         let Some(data_version) = logged.version.filter(|_| !logged.has_unreadable_rows) else {
             return self.user_cipher.is_none() && !logged.has_unreadable_rows;
         };
-        let table = UserTable {
+        let table = AclUserTableSnapshot {
             data_version,
             users: logged.users.values().cloned().collect(),
         };
         self.users.replace_if_newer(table.clone());
-        !logged.has_rows_of_other_key && self.users.snapshot() == table
+        !logged.has_rows_of_other_cipher_key && self.users.snapshot() == table
     }
 
-    fn decrypt_users(&self, row: &str, logged: &mut StateLogUserTable) {
-        let open = |cipher: &Option<UserRecordCipher>| cipher.as_ref()?.open(row);
+    fn decrypt_users(&self, row: &str, logged: &mut ReplayedAclUserTable) {
+        let open = |cipher: &Option<AclUserRecordCipher>| cipher.as_ref()?.open(row);
         let opened = open(&self.user_cipher);
-        logged.has_rows_of_other_key |= opened.is_none();
-        let Some(changes) = opened.or_else(|| open(&self.other_user_cipher)) else {
+        logged.has_rows_of_other_cipher_key |= opened.is_none();
+        let Some(changes) = opened.or_else(|| open(&self.alternate_user_cipher)) else {
             if !std::mem::replace(&mut logged.has_unreadable_rows, true) {
                 tracing::info!("the users in the log were encrypted with other credentials");
                 let mut users = self.users.all();

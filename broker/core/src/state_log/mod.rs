@@ -34,21 +34,21 @@ use runtime::sync::{Mutex, RwLock};
 use store::{Clock, MessageStore};
 
 use self::deletion::PendingTopicDeletion;
-pub use self::escaped::EscapedMessageOffsets;
+pub use self::escaped::EscapedDueMessagePhyOffsets;
 use self::interrupted::DelayedDeliveryIntentRecord;
+use self::metadata::ReplayedAclUserTable;
 pub use self::metadata::StateLogMetadataManagers;
-use self::metadata::StateLogUserTable;
-use self::record::StateRecordKind;
-pub use self::record::{DelayedDeliveryProgress, StateRecordError};
-pub use self::user_cipher::UserRecordCipher;
+use self::record::StateLogRecordKind;
+pub use self::record::{DelayedDeliveryProgress, StateLogRecordError};
+pub use self::user_cipher::AclUserRecordCipher;
 use crate::client::rebalance_lock::RebalanceLockManager;
 use crate::lite::LiteSubscriptionTable;
 use crate::metadata::offset::ConsumerOffsetManager;
 use crate::metadata::request_mode::MessageRequestModeManager;
 use crate::metadata::topic::STATE_TOPIC;
-use crate::service::ServiceSignal;
+use crate::service::ServiceWakeupSignal;
 
-/// Value of [`StateLog::lease_until_ms`] without a lease.
+/// Value of [`StateLog::master_lease_until_ms`] without a lease.
 const NO_LEASE: u64 = u64::MAX;
 /// Limit of the wait until a snapshot or a deletion is on disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -66,29 +66,29 @@ pub struct StateLog {
     /// Held while records are appended or applied.
     inner: Mutex<StateLogInner>,
     /// The position of each topic's last deletion, while the log has records before it.
-    topic_deletion_offsets: RwLock<HashMap<String, u64>>,
+    deletion_phy_offset_by_topic: RwLock<HashMap<String, u64>>,
     /// Positions of waiting messages that a batch without an end has delivered, while they are in
     /// the log.
-    delivered_phy_offsets: RwLock<BTreeSet<u64>>,
-    escaped: EscapedMessageOffsets,
+    delivered_delayed_phy_offsets: RwLock<BTreeSet<u64>>,
+    escaped_due_messages: EscapedDueMessagePhyOffsets,
     /// See [`Self::read_phy_offset`].
-    read_phy_offset: AtomicU64,
+    applied_phy_offset: AtomicU64,
     /// A position in the last record with a deletion or a reset, or in a later snapshot.
-    barrier_phy_offset: AtomicU64,
+    last_delete_or_reset_phy_offset: AtomicU64,
     /// One more than the position of the last deletion for which queues were removed; else 0.
-    deleted_queues_below: AtomicU64,
+    queues_deleted_below_phy_offset: AtomicU64,
     is_writer: AtomicBool,
-    is_attached: AtomicBool,
+    is_state_derived_from_log: AtomicBool,
     /// The tables may contain changes that the log does not have.
     must_reload: AtomicBool,
     /// On the monotonic clock, see [`Self::renew_lease`].
-    lease_until_ms: AtomicU64,
-    on_progress: OnceLock<DelayedDeliveryProgressListener>,
-    signal: Arc<ServiceSignal>,
+    master_lease_until_ms: AtomicU64,
+    delay_progress_listener: OnceLock<DelayedDeliveryProgressListener>,
+    signal: Arc<ServiceWakeupSignal>,
     metadata: OnceLock<StateLogMetadataManagers>,
     /// Empty with fixed roles.
     locks: OnceLock<Arc<RebalanceLockManager>>,
-    lite: Arc<LiteSubscriptionTable>,
+    lite_subscriptions: Arc<LiteSubscriptionTable>,
 }
 
 #[derive(Default)]
@@ -96,46 +96,46 @@ struct StateLogInner {
     /// Queue offset of the next record to apply.
     next_queue_offset: i64,
     /// [`MessageStore::truncation_count`] when records were last applied.
-    truncation_count: u64,
+    seen_log_truncation_count: u64,
     /// The next snapshot that is loaded must also repeat the deletions that are known.
-    must_clear_queues: bool,
+    must_replay_topic_deletions: bool,
     /// The part of the log from the first to the last record of the newest snapshot; `None` while
     /// the state is detached.
-    snapshot_range: Option<Range<u64>>,
+    snapshot_phy_range: Option<Range<u64>>,
     /// [`StateLog::detach`] has detached the state, and not only files that were as new as the log.
-    is_kept_detached: bool,
+    is_explicitly_detached: bool,
     /// Position of the newest snapshot that is known to be confirmed and on disk.
-    durable_snapshot_offset: u64,
+    durable_snapshot_phy_offset: u64,
     snapshot_bytes: u64,
     bytes_since_snapshot: u64,
     /// The tables have a change that only a snapshot can bring into the log.
     needs_snapshot: bool,
-    progress: DelayedDeliveryProgress,
-    /// The part of `progress` that is in the log.
-    logged_progress: DelayedDeliveryProgress,
+    delay_progress: DelayedDeliveryProgress,
+    /// The part of `delay_progress` that is in the log.
+    logged_delay_progress: DelayedDeliveryProgress,
     /// The last applied record, if it begins a batch of due messages.
-    open_delivery: Option<DelayedDeliveryIntentRecord>,
+    unfinished_delivery_intent: Option<DelayedDeliveryIntentRecord>,
     /// Empty on the writer.
-    users: StateLogUserTable,
+    users: ReplayedAclUserTable,
     /// End of the last appended record with topics, groups or users; `None` if changes were taken
     /// back instead.
-    metadata_end_offset: Option<u64>,
+    metadata_end_phy_offset: Option<u64>,
     /// Topics that have left the table. Snapshots have them until the log has their deletion.
-    unlogged_deletions: Vec<TopicConfig>,
+    topic_deletions_to_append: Vec<TopicConfig>,
     pending_deletions: Vec<PendingTopicDeletion>,
 }
 
 /// An entry of the state log's ConsumeQueue.
 #[derive(Clone, Copy)]
-struct StateLogCqUnit {
+struct StateLogConsumeQueueEntry {
     queue_offset: i64,
     phy_offset: u64,
     size: u32,
     tags_code: i64,
 }
 
-impl StateLogCqUnit {
-    fn is(&self, kind: StateRecordKind) -> bool {
+impl StateLogConsumeQueueEntry {
+    fn is(&self, kind: StateLogRecordKind) -> bool {
         self.tags_code == kind.tags_code()
     }
 }
@@ -152,27 +152,27 @@ impl StateLog {
     ) -> Self {
         offsets.set_role(false);
         Self {
-            lite: Arc::new(LiteSubscriptionTable::new(Arc::clone(&clock))),
+            lite_subscriptions: Arc::new(LiteSubscriptionTable::new(Arc::clone(&clock))),
             store,
             offsets,
             request_modes,
             clock,
             store_host,
             inner: Mutex::new(StateLogInner {
-                metadata_end_offset: Some(0),
+                metadata_end_phy_offset: Some(0),
                 ..StateLogInner::default()
             }),
-            topic_deletion_offsets: RwLock::default(),
-            delivered_phy_offsets: RwLock::default(),
-            escaped: EscapedMessageOffsets::default(),
-            read_phy_offset: AtomicU64::new(0),
-            barrier_phy_offset: AtomicU64::new(0),
-            deleted_queues_below: AtomicU64::new(0),
+            deletion_phy_offset_by_topic: RwLock::default(),
+            delivered_delayed_phy_offsets: RwLock::default(),
+            escaped_due_messages: EscapedDueMessagePhyOffsets::default(),
+            applied_phy_offset: AtomicU64::new(0),
+            last_delete_or_reset_phy_offset: AtomicU64::new(0),
+            queues_deleted_below_phy_offset: AtomicU64::new(0),
             is_writer: AtomicBool::new(false),
-            is_attached: AtomicBool::new(false),
+            is_state_derived_from_log: AtomicBool::new(false),
             must_reload: AtomicBool::new(true),
-            lease_until_ms: AtomicU64::new(NO_LEASE),
-            on_progress: OnceLock::new(),
+            master_lease_until_ms: AtomicU64::new(NO_LEASE),
+            delay_progress_listener: OnceLock::new(),
             signal: Arc::default(),
             metadata: OnceLock::new(),
             locks: OnceLock::new(),
@@ -181,12 +181,12 @@ impl StateLog {
 
     /// Sets the listener for progress that is read from the log. Only the first call has an effect.
     pub fn on_progress(&self, listener: DelayedDeliveryProgressListener) {
-        let _ = self.on_progress.set(listener);
+        let _ = self.delay_progress_listener.set(listener);
     }
 
     /// Makes these tables a part of the state. Only the first call has an effect.
     pub fn include_metadata(&self, metadata: StateLogMetadataManagers) {
-        metadata.unlogged.set_role(false);
+        metadata.changes_pending_state_log.set_role(false);
         let _ = self.metadata.set(metadata);
     }
 
@@ -197,11 +197,11 @@ impl StateLog {
 
     /// The subscriptions to lite topics, which are a part of the state.
     pub fn lite_subscriptions(&self) -> &Arc<LiteSubscriptionTable> {
-        &self.lite
+        &self.lite_subscriptions
     }
 
     /// Wakes the service that calls [`Self::tick`].
-    pub fn signal(&self) -> &Arc<ServiceSignal> {
+    pub fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.signal
     }
 
@@ -212,7 +212,7 @@ impl StateLog {
 
     /// Whether the state follows from the log. Does not block.
     pub fn is_attached(&self) -> bool {
-        self.is_attached.load(Ordering::Acquire)
+        self.is_state_derived_from_log.load(Ordering::Acquire)
     }
 
     /// Whether this broker may append state records and deliver messages. Does not block.
@@ -223,7 +223,7 @@ impl StateLog {
     /// Whether the record at this position belongs to a topic that was deleted since, even if there
     /// is a new topic of this name. Does not block.
     pub fn is_deleted(&self, topic: &str, position: i64) -> bool {
-        let deleted = self.topic_deletion_offsets.read();
+        let deleted = self.deletion_phy_offset_by_topic.read();
         deleted
             .get(topic)
             .is_some_and(|at| position.unsigned_abs() < *at)
@@ -231,55 +231,58 @@ impl StateLog {
 
     /// Whether [`Self::is_deleted`] is true for any record. Does not block.
     pub fn has_deletions(&self) -> bool {
-        !self.topic_deletion_offsets.read().is_empty()
+        !self.deletion_phy_offset_by_topic.read().is_empty()
     }
 
     /// Whether queues were removed for a deletion at this position or behind it. If the log is cut
     /// there, the topic exists again, but only a new copy of the log fills its queues.
     pub fn has_deleted_queues_from(&self, position: u64) -> bool {
-        self.deleted_queues_below.load(Ordering::Acquire) > position
+        self.queues_deleted_below_phy_offset.load(Ordering::Acquire) > position
     }
 
     /// Call this when the log has been emptied.
     pub fn forget_deleted_queues(&self) {
-        self.deleted_queues_below.store(0, Ordering::Release);
+        self.queues_deleted_below_phy_offset
+            .store(0, Ordering::Release);
     }
 
     fn note_deleted_queues(&self, position: u64) {
-        self.deleted_queues_below
+        self.queues_deleted_below_phy_offset
             .fetch_max(position + 1, Ordering::AcqRel);
     }
 
     /// Whether the waiting message at this position is delivered, although the progress may not
     /// include it. Does not block.
     pub fn is_delivered(&self, position: i64) -> bool {
-        self.delivered_phy_offsets
+        self.delivered_delayed_phy_offsets
             .read()
             .contains(&position.unsigned_abs())
     }
 
     /// [`Self::begin_writing`] brings these into the log as [delivered](Self::is_delivered).
-    pub fn escaped(&self) -> &EscapedMessageOffsets {
-        &self.escaped
+    pub fn escaped(&self) -> &EscapedDueMessagePhyOffsets {
+        &self.escaped_due_messages
     }
 
     /// On a slave: the offsets that were committed here have met all deletions and resets below
     /// this position. The slave names it when it hands them back. Does not block.
     pub fn read_phy_offset(&self) -> u64 {
-        self.read_phy_offset.load(Ordering::Acquire)
+        self.applied_phy_offset.load(Ordering::Acquire)
     }
 
     /// Whether the offsets of a slave with this [`Self::read_phy_offset`] may belong to a deleted
     /// topic or group, or be older than a reset. Does not block.
     pub fn is_stale(&self, read_position: u64) -> bool {
-        self.is_attached() && read_position <= self.barrier_phy_offset.load(Ordering::Acquire)
+        self.is_attached()
+            && read_position <= self.last_delete_or_reset_phy_offset.load(Ordering::Acquire)
     }
 
     /// The queue offset behind the last visible record.
     pub fn end_offset(&self) -> i64 {
         let mut end = self.store.max_offset(STATE_TOPIC, 0);
         // A record is in its queue a moment before it is visible. Its entry is in memory then.
-        let is_hidden = |last: &StateLogCqUnit| !self.store.is_visible(last.phy_offset, last.size);
+        let is_hidden =
+            |last: &StateLogConsumeQueueEntry| !self.store.is_visible(last.phy_offset, last.size);
         while self
             .records(end - 1..end)
             .is_ok_and(|last| last.iter().any(is_hidden))
@@ -296,9 +299,12 @@ impl StateLog {
         let mut inner = self.inner.lock();
         // A detached state has passed over changes that may be newer.
         self.must_reload
-            .fetch_or(inner.snapshot_range.is_none(), Ordering::AcqRel);
+            .fetch_or(inner.snapshot_phy_range.is_none(), Ordering::AcqRel);
         // A master that continued with an older state would overwrite what was acknowledged.
-        let fail = || self.store.poison(StateRecordError::Unreadable.to_string());
+        let fail = || {
+            self.store
+                .poison(StateLogRecordError::Unreadable.to_string())
+        };
         if !self.catch_up_or_detach(&mut inner) {
             fail();
         }
@@ -308,37 +314,38 @@ impl StateLog {
         self.offsets.set_role(true);
         if let Some(metadata) = self.metadata.get() {
             let has_users = metadata.merge_users(&mut std::mem::take(&mut inner.users));
-            inner.needs_snapshot |= !has_users && inner.snapshot_range.is_some();
-            inner.metadata_end_offset = Some(0);
+            inner.needs_snapshot |= !has_users && inner.snapshot_phy_range.is_some();
+            inner.metadata_end_phy_offset = Some(0);
             metadata.users.begin_term(self.clock.now_ms());
-            metadata.unlogged.set_role(true);
+            metadata.changes_pending_state_log.set_role(true);
         }
         if let Some(locks) = self.locks.get() {
             locks.begin_logging(self.clock.monotonic());
         }
-        let open_delivery = inner.open_delivery.take();
-        if inner.snapshot_range.is_none() {
-            inner.progress = DelayedDeliveryProgress::default();
-            inner.logged_progress = DelayedDeliveryProgress::default();
-            self.delivered_phy_offsets.write().clear();
+        let open_delivery = inner.unfinished_delivery_intent.take();
+        if inner.snapshot_phy_range.is_none() {
+            inner.delay_progress = DelayedDeliveryProgress::default();
+            inner.logged_delay_progress = DelayedDeliveryProgress::default();
+            self.delivered_delayed_phy_offsets.write().clear();
         } else if let Some(intent) = open_delivery {
             match intent.delivered(&self.store) {
-                Ok(delivered) => self.delivered_phy_offsets.write().extend(delivered),
+                Ok(delivered) => self.delivered_delayed_phy_offsets.write().extend(delivered),
                 Err(_) => fail(),
             }
             inner.needs_snapshot = true;
         }
-        let escaped = self.escaped.take();
+        let escaped = self.escaped_due_messages.take();
         if !escaped.is_empty() {
-            self.delivered_phy_offsets.write().extend(escaped);
+            self.delivered_delayed_phy_offsets.write().extend(escaped);
             inner.needs_snapshot = true;
         }
-        inner.progress.merge(&prepare());
-        if inner.snapshot_range.is_none() {
+        inner.delay_progress.merge(&prepare());
+        if inner.snapshot_phy_range.is_none() {
             // This alone is no reason for the first snapshot.
-            inner.logged_progress.timers = inner.progress.timers;
+            inner.logged_delay_progress.timers = inner.delay_progress.timers;
         }
-        self.lease_until_ms.store(NO_LEASE, Ordering::Release);
+        self.master_lease_until_ms
+            .store(NO_LEASE, Ordering::Release);
         self.is_writer.store(true, Ordering::Release);
     }
 
@@ -348,7 +355,7 @@ impl StateLog {
         if self.is_writer.load(Ordering::Acquire) {
             self.offsets.set_role(false);
             if let Some(metadata) = self.metadata.get() {
-                metadata.unlogged.set_role(false);
+                metadata.changes_pending_state_log.set_role(false);
             }
             if let Some(locks) = self.locks.get() {
                 locks.end_logging();
@@ -375,14 +382,14 @@ impl StateLog {
         let is_valid = !self.has_lease_expired();
         if is_valid {
             let until = time.map_or(NO_LEASE, |time| millis(now + time));
-            self.lease_until_ms.store(until, Ordering::Release);
+            self.master_lease_until_ms.store(until, Ordering::Release);
         }
         is_valid
     }
 
     /// See [`Self::renew_lease`]. Does not block.
     pub fn has_lease_expired(&self) -> bool {
-        let until = self.lease_until_ms.load(Ordering::Acquire);
+        let until = self.master_lease_until_ms.load(Ordering::Acquire);
         until != NO_LEASE && millis(self.clock.monotonic()) > until
     }
 }

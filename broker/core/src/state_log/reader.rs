@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 use protocol::message::MessageRecordView;
 use store::StoreError;
 
-use super::metadata::StateLogUserTable;
-use super::record::{self, MergedStateChanges, StateLogRow, StateRecordKind};
+use super::metadata::ReplayedAclUserTable;
+use super::record::{self, MergedStateLogChanges, StateLogRecordKind, StateLogRow};
 use super::{
-    DelayedDeliveryProgress, FLUSH_TIMEOUT, StateLog, StateLogCqUnit, StateLogInner,
-    StateRecordError,
+    DelayedDeliveryProgress, FLUSH_TIMEOUT, StateLog, StateLogConsumeQueueEntry, StateLogInner,
+    StateLogRecordError,
 };
 use crate::metadata::topic::STATE_TOPIC;
 
@@ -24,7 +24,7 @@ impl StateLog {
     ///
     /// If a record cannot be read. Nothing is applied then. The next call repeats a failed read;
     /// after any other error the state is detached.
-    pub fn catch_up(&self) -> Result<(), StateRecordError> {
+    pub fn catch_up(&self) -> Result<(), StateLogRecordError> {
         self.apply_new_records(&mut self.inner.lock())
     }
 
@@ -33,7 +33,7 @@ impl StateLog {
     pub(super) fn catch_up_or_detach(&self, inner: &mut StateLogInner) -> bool {
         match self.apply_new_records(inner) {
             Ok(()) => {}
-            Err(StateRecordError::Unreadable) => return false,
+            Err(StateLogRecordError::Unreadable) => return false,
             Err(error) => {
                 tracing::error!(%error, "topics, offsets and progress do not follow the log until its next snapshot");
             }
@@ -41,43 +41,44 @@ impl StateLog {
         true
     }
 
-    fn apply_new_records(&self, inner: &mut StateLogInner) -> Result<(), StateRecordError> {
+    fn apply_new_records(&self, inner: &mut StateLogInner) -> Result<(), StateLogRecordError> {
         if self.is_writer.load(Ordering::Acquire) {
             return Ok(());
         }
         self.abandon_deletions(inner);
         let truncations = self.store.truncation_count();
         let was_truncated =
-            std::mem::replace(&mut inner.truncation_count, truncations) != truncations;
+            std::mem::replace(&mut inner.seen_log_truncation_count, truncations) != truncations;
         let reloads = self.must_reload.swap(false, Ordering::AcqRel) || was_truncated;
         let (visible, end) = (self.store.confirm_offset(), self.end_offset());
         let checked = self.offsets.slave_commits_checked_offset();
         self.drop_stale_commits(checked.load(Ordering::Acquire)..end);
         checked.store(end, Ordering::Release);
-        self.read_phy_offset.store(visible, Ordering::Release);
+        self.applied_phy_offset.store(visible, Ordering::Release);
         let has_foreign_offsets = self.offsets.state_log_offset().is_none();
         // Records below this offset are older than the state that came from elsewhere.
         let floor = self.offsets.state_log_offset().map_or(end, |o| o.min(end));
         self.offsets.set_state_log_offset(floor);
         if was_truncated {
             // Records of a deleted topic may have arrived again since the deletion was applied.
-            inner.must_clear_queues = true;
+            inner.must_replay_topic_deletions = true;
         }
         if reloads {
-            (inner.next_queue_offset, inner.durable_snapshot_offset) = (0, 0);
+            (inner.next_queue_offset, inner.durable_snapshot_phy_offset) = (0, 0);
         }
         let from = std::mem::replace(&mut inner.next_queue_offset, end);
         // The state of the files is out of date as soon as the master appends a change.
-        let is_outdated = inner.snapshot_range.is_none() && !inner.is_kept_detached && from < end;
+        let is_outdated =
+            inner.snapshot_phy_range.is_none() && !inner.is_explicitly_detached && from < end;
         let search_from = if is_outdated { 0 } else { from };
         let applied = match self.newest_snapshot(search_from..end) {
             Ok(Some(last)) => self.load_snapshot(inner, last, floor..end, has_foreign_offsets),
             Ok(None) if reloads => Ok(false),
-            Ok(None) if inner.snapshot_range.is_none() => return Ok(()),
+            Ok(None) if inner.snapshot_phy_range.is_none() => return Ok(()),
             Ok(None) => self.apply_changes(inner, from..end).map(|()| true),
             Err(error) => Err(error),
         };
-        if applied == Err(StateRecordError::Unreadable) {
+        if applied == Err(StateLogRecordError::Unreadable) {
             inner.next_queue_offset = from;
             self.must_reload.fetch_or(reloads, Ordering::AcqRel);
         } else if applied != Ok(true) {
@@ -132,14 +133,14 @@ impl StateLog {
     pub(super) fn records(
         &self,
         offsets: Range<i64>,
-    ) -> Result<Vec<StateLogCqUnit>, StateRecordError> {
+    ) -> Result<Vec<StateLogConsumeQueueEntry>, StateLogRecordError> {
         let from = offsets.start.max(self.store.min_offset(STATE_TOPIC, 0));
         let count = usize::try_from(offsets.end - from).unwrap_or(0);
         let units = self.store.query_consume_queue(STATE_TOPIC, 0, from, count);
         Ok((from..)
             .zip(units?)
             .map(
-                |(queue_offset, (position, size, tags_code))| StateLogCqUnit {
+                |(queue_offset, (position, size, tags_code))| StateLogConsumeQueueEntry {
                     queue_offset,
                     phy_offset: position.unsigned_abs(),
                     size: size.unsigned_abs(),
@@ -153,13 +154,13 @@ impl StateLog {
     fn newest_snapshot(
         &self,
         offsets: Range<i64>,
-    ) -> Result<Option<StateLogCqUnit>, StateRecordError> {
+    ) -> Result<Option<StateLogConsumeQueueEntry>, StateLogRecordError> {
         let from = offsets.start.max(self.store.min_offset(STATE_TOPIC, 0));
         let mut end = offsets.end;
         while end > from {
             let start = from.max(end - READ_UNITS as i64);
             let mut records = self.records(start..end)?.into_iter();
-            if let Some(last) = records.rfind(|record| record.is(StateRecordKind::SnapshotEnd)) {
+            if let Some(last) = records.rfind(|record| record.is(StateLogRecordKind::SnapshotEnd)) {
                 return Ok(Some(last));
             }
             end = start;
@@ -170,16 +171,16 @@ impl StateLog {
     /// Calls `each` with every row of these records, and the record's position.
     fn read(
         &self,
-        records: &[StateLogCqUnit],
+        records: &[StateLogConsumeQueueEntry],
         mut each: impl FnMut(StateLogRow, u64),
-    ) -> Result<(), StateRecordError> {
+    ) -> Result<(), StateLogRecordError> {
         for record in records {
             let bytes = self.store.record_at_known(record.phy_offset)?;
             let view = bytes
                 .as_deref()
                 .and_then(|bytes| MessageRecordView::parse(bytes).ok())
                 .filter(|view| view.topic == STATE_TOPIC.as_bytes())
-                .ok_or(StateRecordError::Damaged)?;
+                .ok_or(StateLogRecordError::Damaged)?;
             for row in record::decode(view.body)? {
                 each(row, record.phy_offset);
             }
@@ -191,13 +192,13 @@ impl StateLog {
     fn read_changes(
         &self,
         offsets: Range<i64>,
-        update: &mut MergedStateChanges,
-    ) -> Result<Vec<StateLogCqUnit>, StateRecordError> {
+        update: &mut MergedStateLogChanges,
+    ) -> Result<Vec<StateLogConsumeQueueEntry>, StateLogRecordError> {
         let mut records = self.records(offsets.clone())?;
         if records.len() as i64 != offsets.end - offsets.start {
-            return Err(StateRecordError::Damaged);
+            return Err(StateLogRecordError::Damaged);
         }
-        records.retain(|record| !record.is(StateRecordKind::SnapshotPart));
+        records.retain(|record| !record.is(StateLogRecordKind::SnapshotPart));
         self.read(&records, |row, position| update.push(row, position))?;
         Ok(records)
     }
@@ -208,20 +209,20 @@ impl StateLog {
     fn load_snapshot(
         &self,
         inner: &mut StateLogInner,
-        last: StateLogCqUnit,
+        last: StateLogConsumeQueueEntry,
         usable: Range<i64>,
         has_foreign_offsets: bool,
-    ) -> Result<bool, StateRecordError> {
+    ) -> Result<bool, StateLogRecordError> {
         let mut end_row = None;
         self.read(&[last], |row, _| end_row = Some(row))?;
         let Some(StateLogRow::SnapshotEnd { first, position }) = end_row else {
-            return Err(StateRecordError::Damaged);
+            return Err(StateLogRecordError::Damaged);
         };
         let parts = self.records(first..last.queue_offset + 1)?;
         let Some(head) = parts.first().filter(|head| head.queue_offset == first) else {
             return Ok(false);
         };
-        let mut update = MergedStateChanges::default();
+        let mut update = MergedStateLogChanges::default();
         self.read(&parts, |row, position| update.push(row, position))?;
         let changes = self.read_changes(last.queue_offset + 1..usable.end, &mut update)?;
         // Only a writer whose state follows from the log appends changes.
@@ -231,11 +232,15 @@ impl StateLog {
                 .is_some_and(|change| change.queue_offset >= usable.start);
 
         let known = std::mem::replace(
-            &mut *self.topic_deletion_offsets.write(),
-            update.topic_deletion_offsets.clone().into_iter().collect(),
+            &mut *self.deletion_phy_offset_by_topic.write(),
+            update
+                .deletion_phy_offset_by_topic
+                .clone()
+                .into_iter()
+                .collect(),
         );
-        let must_clear_queues = std::mem::take(&mut inner.must_clear_queues);
-        for (topic, position) in &update.topic_deletion_offsets {
+        let must_clear_queues = std::mem::take(&mut inner.must_replay_topic_deletions);
+        for (topic, position) in &update.deletion_phy_offset_by_topic {
             let is_new = known.get(topic) != Some(position);
             if is_new || must_clear_queues {
                 self.clear_queues(topic, *position);
@@ -246,10 +251,11 @@ impl StateLog {
             }
         }
         self.apply_queue_ends(&update, position);
-        drop(update.light_queue_ends);
-        inner.users = StateLogUserTable::default();
+        drop(update.light_queue_max_offsets);
+        inner.users = ReplayedAclUserTable::default();
         inner.users.encrypted_rows = update.encrypted_users;
-        self.lite.apply_logged(&update.lite, true);
+        self.lite_subscriptions
+            .apply_logged(&update.lite_subscriptions, true);
         if !is_newer {
             // Our own files of topics and groups may be behind the log.
             if let Some(metadata) = self.metadata.get().filter(|_| has_foreign_offsets) {
@@ -262,13 +268,17 @@ impl StateLog {
         inner.snapshot_bytes = total_size(&parts);
         inner.bytes_since_snapshot = total_size(&changes);
         inner.needs_snapshot = false;
-        inner.progress = DelayedDeliveryProgress::default();
-        inner.open_delivery = update.open_delivery;
-        *self.delivered_phy_offsets.write() = update.delivered_phy_offsets.into_iter().collect();
-        let barrier = update.barrier_phy_offset.unwrap_or(last.phy_offset);
-        self.barrier_phy_offset.store(barrier, Ordering::Release);
+        inner.delay_progress = DelayedDeliveryProgress::default();
+        inner.unfinished_delivery_intent = update.unfinished_delivery_intent;
+        *self.delivered_delayed_phy_offsets.write() =
+            update.delivered_delayed_phy_offsets.into_iter().collect();
+        let barrier = update
+            .last_delete_or_reset_phy_offset
+            .unwrap_or(last.phy_offset);
+        self.last_delete_or_reset_phy_offset
+            .store(barrier, Ordering::Release);
         if self.has_unlogged_metadata() {
-            inner.metadata_end_offset = None;
+            inner.metadata_end_phy_offset = None;
         }
         if let Some(metadata) = self.metadata.get() {
             metadata.replace(update.metadata);
@@ -288,32 +298,35 @@ impl StateLog {
         &self,
         inner: &mut StateLogInner,
         offsets: Range<i64>,
-    ) -> Result<(), StateRecordError> {
-        let mut update = MergedStateChanges::default();
+    ) -> Result<(), StateLogRecordError> {
+        let mut update = MergedStateLogChanges::default();
         let records = self.read_changes(offsets, &mut update)?;
         if records.is_empty() {
             return Ok(());
         }
         inner.bytes_since_snapshot += total_size(&records);
-        for (topic, position) in &update.topic_deletion_offsets {
+        for (topic, position) in &update.deletion_phy_offset_by_topic {
             self.forget_topic(topic, *position);
             self.clear_queues(topic, *position);
         }
         for (group, offsets) in &update.deleted_groups {
             self.forget_group(group, *offsets);
         }
-        update.light_queue_ends.visit(|queue, end| {
+        update.light_queue_max_offsets.visit(|queue, end| {
             report_queue_error(queue, 0, self.store.set_light_queue_end(queue, *end));
         });
-        inner.open_delivery = update.open_delivery;
-        self.barrier_phy_offset
-            .fetch_max(update.barrier_phy_offset.unwrap_or(0), Ordering::AcqRel);
+        inner.unfinished_delivery_intent = update.unfinished_delivery_intent;
+        self.last_delete_or_reset_phy_offset.fetch_max(
+            update.last_delete_or_reset_phy_offset.unwrap_or(0),
+            Ordering::AcqRel,
+        );
         inner.users.encrypted_rows.extend(update.encrypted_users);
         if let Some(metadata) = self.metadata.get() {
             metadata.apply(update.metadata);
         }
         self.offsets.update_from_log(&update.offsets);
-        self.lite.apply_logged(&update.lite, false);
+        self.lite_subscriptions
+            .apply_logged(&update.lite_subscriptions, false);
         for mode in update.request_modes {
             self.request_modes.set(mode);
         }
@@ -327,15 +340,15 @@ impl StateLog {
     }
 
     fn apply_progress(&self, inner: &mut StateLogInner, progress: &DelayedDeliveryProgress) {
-        inner.progress.merge(progress);
-        inner.logged_progress = inner.progress.clone();
-        if let Some(listener) = self.on_progress.get() {
-            listener(&inner.progress);
+        inner.delay_progress.merge(progress);
+        inner.logged_delay_progress = inner.delay_progress.clone();
+        if let Some(listener) = self.delay_progress_listener.get() {
+            listener(&inner.delay_progress);
         }
     }
 
     pub(super) fn forget_topic(&self, topic: &str, position: u64) {
-        self.topic_deletion_offsets
+        self.deletion_phy_offset_by_topic
             .write()
             .insert(topic.to_owned(), position);
         self.offsets.remove_topic(topic);
@@ -366,8 +379,8 @@ impl StateLog {
 
     /// Makes each queue end where it ended on the master. A store that began in the middle of the
     /// log cannot know this for queues whose messages have all expired.
-    fn apply_queue_ends(&self, update: &MergedStateChanges, position: u64) {
-        let (ends, light_ends) = (&update.queue_ends, &update.light_queue_ends);
+    fn apply_queue_ends(&self, update: &MergedStateLogChanges, position: u64) {
+        let (ends, light_ends) = (&update.queue_max_offsets, &update.light_queue_max_offsets);
         let apply = |topic: &str, queue_id, end| {
             if topic != STATE_TOPIC {
                 let result = self
@@ -396,11 +409,11 @@ impl StateLog {
     }
 
     pub(super) fn set_snapshot(&self, inner: &mut StateLogInner, snapshot: Option<Range<u64>>) {
-        self.is_attached
+        self.is_state_derived_from_log
             .store(snapshot.is_some(), Ordering::Release);
         self.offsets.set_logged(snapshot.is_some());
-        inner.is_kept_detached &= snapshot.is_none();
-        inner.snapshot_range = snapshot;
+        inner.is_explicitly_detached &= snapshot.is_none();
+        inner.snapshot_phy_range = snapshot;
     }
 
     /// Detaches the state and lets `change` replace it by a state from elsewhere. `end_offset` is
@@ -416,7 +429,7 @@ impl StateLog {
         }
         self.offsets.set_state_log_offset(end_offset);
         self.set_snapshot(&mut inner, None);
-        inner.is_kept_detached = true;
+        inner.is_explicitly_detached = true;
         change();
     }
 
@@ -425,16 +438,16 @@ impl StateLog {
     pub fn attach(&self) -> bool {
         let mut inner = self.inner.lock();
         self.catch_up_or_detach(&mut inner);
-        if inner.snapshot_range.is_none() && !self.is_writer.load(Ordering::Acquire) {
+        if inner.snapshot_phy_range.is_none() && !self.is_writer.load(Ordering::Acquire) {
             let floor = self.offsets.state_log_offset();
             self.offsets.set_state_log_offset(0);
             self.must_reload.store(true, Ordering::Release);
             self.catch_up_or_detach(&mut inner);
-            if let (None, Some(floor)) = (&inner.snapshot_range, floor) {
+            if let (None, Some(floor)) = (&inner.snapshot_phy_range, floor) {
                 self.offsets.set_state_log_offset(floor);
             }
         }
-        inner.snapshot_range.is_some()
+        inner.snapshot_phy_range.is_some()
     }
 }
 
@@ -444,6 +457,6 @@ fn report_queue_error(topic: &str, queue_id: i32, result: Result<(), StoreError>
     }
 }
 
-fn total_size(records: &[StateLogCqUnit]) -> u64 {
+fn total_size(records: &[StateLogConsumeQueueEntry]) -> u64 {
     records.iter().map(|record| u64::from(record.size)).sum()
 }

@@ -9,12 +9,12 @@ use protocol::body::{SetMessageRequestModeRequestBody, TopicConfig};
 use protocol::json;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
-use store::{LightQueueMap, ReadError, TimerProgress};
+use store::{LightQueueMap, ReadError, TimerDeliveryProgress};
 
 use super::interrupted::DelayedDeliveryIntentRecord;
 use crate::client::rebalance_lock::QueueLockStateLogRow;
 use crate::lite::LiteSubscriptionStateLogRow;
-use crate::metadata::changes::SubscriptionGroupRow;
+use crate::metadata::changes::SubscriptionGroupStateLogRow;
 use crate::metadata::offset::{ConsumerOffsetStateLogRow, StateLogOffsetTable};
 
 const VERSION: u8 = 3;
@@ -26,7 +26,7 @@ pub(super) const ITEMS_PER_ROW: usize = 32;
 /// The kind of a record. It is the record's tag, so the ConsumeQueue alone shows where snapshots
 /// are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StateRecordKind {
+pub(super) enum StateLogRecordKind {
     Changes,
     /// A part of a snapshot. It counts only if the snapshot's end follows.
     SnapshotPart,
@@ -34,7 +34,7 @@ pub(super) enum StateRecordKind {
     SnapshotEnd,
 }
 
-impl StateRecordKind {
+impl StateLogRecordKind {
     pub(super) fn tag(self) -> &'static str {
         match self {
             Self::Changes => "changes",
@@ -55,8 +55,8 @@ pub(super) enum StateLogRow {
     /// Created or changed topics.
     Topics(Vec<TopicConfig>),
     /// Created or changed consumer groups.
-    Groups(Vec<SubscriptionGroupRow>),
-    /// Users, encrypted by [`super::UserRecordCipher`].
+    Groups(Vec<SubscriptionGroupStateLogRow>),
+    /// Users, encrypted by [`super::AclUserRecordCipher`].
     Users(String),
     Offsets(ConsumerOffsetStateLogRow),
     RequestMode(SetMessageRequestModeRequestBody),
@@ -65,7 +65,7 @@ pub(super) enum StateLogRow {
         level: i32,
         offset: i64,
     },
-    Timers(TimerProgress),
+    Timers(TimerDeliveryProgress),
     /// See [`DelayedDeliveryIntentRecord::source_phy_offsets`].
     Delivering(Vec<u64>),
     /// Only in snapshots: positions of waiting messages that are delivered, although the progress
@@ -177,7 +177,7 @@ impl StateLogRow {
 
 /// Why a record cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StateRecordError {
+pub enum StateLogRecordError {
     /// A newer version of the broker wrote it.
     #[error(
         "the log has state records of format {0}, and this broker reads only format {VERSION}: start the newer version that wrote them"
@@ -196,19 +196,19 @@ pub enum StateRecordError {
     Unreadable,
 }
 
-impl From<ReadError> for StateRecordError {
+impl From<ReadError> for StateLogRecordError {
     fn from(_: ReadError) -> Self {
         Self::Unreadable
     }
 }
 
 /// Encodes rows as they come, as bodies of about `max_body_bytes` bytes with at least one row each.
-pub(super) struct StateRecordEncoder {
+pub(super) struct StateLogRecordEncoder {
     max_body_bytes: usize,
     pub(super) bodies: Vec<Vec<u8>>,
 }
 
-impl StateRecordEncoder {
+impl StateLogRecordEncoder {
     pub(super) fn new(max_body_bytes: usize) -> Self {
         Self {
             max_body_bytes,
@@ -237,23 +237,23 @@ impl StateRecordEncoder {
 
 /// The same for rows that are all known.
 pub(super) fn encode(rows: &[StateLogRow], limit: usize) -> Vec<Vec<u8>> {
-    let mut encoder = StateRecordEncoder::new(limit);
+    let mut encoder = StateLogRecordEncoder::new(limit);
     rows.iter().for_each(|row| encoder.push(row));
     encoder.bodies
 }
 
-pub(super) fn decode(body: &[u8]) -> Result<Vec<StateLogRow>, StateRecordError> {
+pub(super) fn decode(body: &[u8]) -> Result<Vec<StateLogRow>, StateLogRecordError> {
     match body.split_first() {
         Some((&VERSION, lines)) => serde_json::Deserializer::from_slice(lines)
             .into_iter()
             .filter(|row| !matches!(row, Ok(StateLogRow::Optional(_))))
             .collect::<Result<_, _>>()
-            .map_err(|_| StateRecordError::Damaged),
+            .map_err(|_| StateLogRecordError::Damaged),
         Some((&version, _)) if (1..VERSION).contains(&version) => {
-            Err(StateRecordError::UnreleasedVersion(version))
+            Err(StateLogRecordError::UnreleasedVersion(version))
         }
-        Some((&version, _)) if version > VERSION => Err(StateRecordError::NewerVersion(version)),
-        _ => Err(StateRecordError::Damaged),
+        Some((&version, _)) if version > VERSION => Err(StateLogRecordError::NewerVersion(version)),
+        _ => Err(StateLogRecordError::Damaged),
     }
 }
 
@@ -263,7 +263,7 @@ pub struct DelayedDeliveryProgress {
     /// The next queue offset to deliver, by delay level.
     pub offset_by_level: BTreeMap<i32, i64>,
     /// `None` if there is nothing to say about timer messages.
-    pub timers: Option<TimerProgress>,
+    pub timers: Option<TimerDeliveryProgress>,
 }
 
 impl DelayedDeliveryProgress {
@@ -274,7 +274,7 @@ impl DelayedDeliveryProgress {
         }
     }
 
-    pub fn of_timers(timers: TimerProgress) -> Self {
+    pub fn of_timers(timers: TimerDeliveryProgress) -> Self {
         Self {
             offset_by_level: BTreeMap::new(),
             timers: Some(timers),
@@ -306,13 +306,13 @@ impl DelayedDeliveryProgress {
 #[derive(Debug, Default)]
 pub(super) struct MergedMetadataChanges {
     pub(super) topics: BTreeMap<String, Option<TopicConfig>>,
-    pub(super) groups: BTreeMap<String, Option<SubscriptionGroupRow>>,
+    pub(super) groups: BTreeMap<String, Option<SubscriptionGroupStateLogRow>>,
 }
 
 /// The result of a sequence of rows: the deletions, and the last value of everything that no later
 /// deletion has ended.
 #[derive(Debug, Default)]
-pub(super) struct MergedStateChanges {
+pub(super) struct MergedStateLogChanges {
     pub(super) metadata: MergedMetadataChanges,
     /// Encrypted changes of users, in their order.
     pub(super) encrypted_users: Vec<String>,
@@ -321,39 +321,41 @@ pub(super) struct MergedStateChanges {
     /// Changes of locks, in their order.
     pub(super) locks: Vec<QueueLockStateLogRow>,
     /// Changes of subscriptions to lite topics, in their order.
-    pub(super) lite: Vec<LiteSubscriptionStateLogRow>,
+    pub(super) lite_subscriptions: Vec<LiteSubscriptionStateLogRow>,
     pub(super) progress: DelayedDeliveryProgress,
     /// The last row, if it begins a batch of due messages.
-    pub(super) open_delivery: Option<DelayedDeliveryIntentRecord>,
+    pub(super) unfinished_delivery_intent: Option<DelayedDeliveryIntentRecord>,
     /// See [`StateLogRow::Delivered`].
-    pub(super) delivered_phy_offsets: Vec<u64>,
+    pub(super) delivered_delayed_phy_offsets: Vec<u64>,
     /// Position of the last record with a [barrier](StateLogRow::is_barrier).
-    pub(super) barrier_phy_offset: Option<u64>,
+    pub(super) last_delete_or_reset_phy_offset: Option<u64>,
     /// The position of each topic's last deletion.
-    pub(super) topic_deletion_offsets: BTreeMap<String, u64>,
+    pub(super) deletion_phy_offset_by_topic: BTreeMap<String, u64>,
     /// Each with whether its offsets are deleted.
     pub(super) deleted_groups: Vec<(String, bool)>,
-    pub(super) queue_ends: BTreeMap<String, BTreeMap<i32, Option<i64>>>,
+    pub(super) queue_max_offsets: BTreeMap<String, BTreeMap<i32, Option<i64>>>,
     /// The same for light queues.
-    pub(super) light_queue_ends: LightQueueMap<i64>,
+    pub(super) light_queue_max_offsets: LightQueueMap<i64>,
 }
 
-impl MergedStateChanges {
+impl MergedStateLogChanges {
     /// Adds a row of the record at this position of the log.
     pub(super) fn push(&mut self, row: StateLogRow, record_position: u64) {
-        self.open_delivery = None;
+        self.unfinished_delivery_intent = None;
         if row.is_barrier() {
-            self.barrier_phy_offset = Some(record_position);
+            self.last_delete_or_reset_phy_offset = Some(record_position);
         }
         match row {
             StateLogRow::Delivering(source_phy_offsets) => {
                 let phy_offset = record_position;
-                self.open_delivery = Some(DelayedDeliveryIntentRecord {
+                self.unfinished_delivery_intent = Some(DelayedDeliveryIntentRecord {
                     phy_offset,
                     source_phy_offsets,
                 });
             }
-            StateLogRow::Delivered(positions) => self.delivered_phy_offsets.extend(positions),
+            StateLogRow::Delivered(positions) => {
+                self.delivered_delayed_phy_offsets.extend(positions)
+            }
             StateLogRow::Topics(topics) => {
                 let rows = topics.into_iter().map(|t| (t.topic_name.clone(), Some(t)));
                 self.metadata.topics.extend(rows);
@@ -374,10 +376,10 @@ impl MergedStateChanges {
             StateLogRow::TopicDeleted { topic, position } => {
                 self.metadata.topics.insert(topic.clone(), None);
                 self.offsets.remove_topic(&topic);
-                self.light_queue_ends.remove_topic(&topic);
+                self.light_queue_max_offsets.remove_topic(&topic);
                 self.request_modes.retain(|mode| mode.topic != topic);
-                self.queue_ends.remove(&topic);
-                self.topic_deletion_offsets
+                self.queue_max_offsets.remove(&topic);
+                self.deletion_phy_offset_by_topic
                     .insert(topic, position.unwrap_or(record_position));
             }
             StateLogRow::GroupDeleted { group, offsets } => {
@@ -390,11 +392,14 @@ impl MergedStateChanges {
                 self.deleted_groups.push((group, offsets));
             }
             StateLogRow::QueueEnds { topic, ends } => {
-                self.queue_ends.entry(topic).or_default().extend(ends);
+                self.queue_max_offsets
+                    .entry(topic)
+                    .or_default()
+                    .extend(ends);
             }
             StateLogRow::LightQueueEnds(ends) => {
                 for (queue, end) in ends.iter() {
-                    *self.light_queue_ends.get_or_default(&queue) = end;
+                    *self.light_queue_max_offsets.get_or_default(&queue) = end;
                 }
             }
             StateLogRow::LightQueueOffsets { group, offsets } => {
@@ -403,7 +408,7 @@ impl MergedStateChanges {
                 }
             }
             StateLogRow::QueueLock(row) => self.locks.push(row),
-            StateLogRow::LiteSubscriptions(row) => self.lite.push(row),
+            StateLogRow::LiteSubscriptions(row) => self.lite_subscriptions.push(row),
             StateLogRow::SnapshotEnd { .. } | StateLogRow::Optional(_) => {}
         }
     }
@@ -463,16 +468,19 @@ mod tests {
         );
         assert_eq!(
             decode(body(r#"{"later":[1]}"#).as_bytes()),
-            Err(StateRecordError::Damaged)
+            Err(StateLogRecordError::Damaged)
         );
     }
 
     #[test]
     fn another_format_is_told_from_damage() {
-        assert_eq!(decode(b"\x04{}"), Err(StateRecordError::NewerVersion(4)));
-        assert_eq!(decode(b"\x01"), Err(StateRecordError::UnreleasedVersion(1)));
+        assert_eq!(decode(b"\x04{}"), Err(StateLogRecordError::NewerVersion(4)));
+        assert_eq!(
+            decode(b"\x01"),
+            Err(StateLogRecordError::UnreleasedVersion(1))
+        );
         for damaged in [&b""[..], b"\x00", b"\x03{\"offsets\""] {
-            assert_eq!(decode(damaged), Err(StateRecordError::Damaged));
+            assert_eq!(decode(damaged), Err(StateLogRecordError::Damaged));
         }
     }
 

@@ -10,15 +10,15 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-use crate::metadata::changes::UserChanges;
+use crate::metadata::changes::AclUserTableChanges;
 
 /// Separates this key from other uses of the secret.
 const KEY_INFO: &[u8] = b"rocketcluster state log users 1";
 
 /// See the description of this module.
-pub struct UserRecordCipher(LessSafeKey);
+pub struct AclUserRecordCipher(LessSafeKey);
 
-impl UserRecordCipher {
+impl AclUserRecordCipher {
     /// The cipher of all brokers with these `innerClientAuthenticationCredentials`; `None` if the
     /// secret is empty.
     pub fn new(credentials: &Credentials) -> Option<Self> {
@@ -30,7 +30,7 @@ impl UserRecordCipher {
     }
 
     /// The nonce and the encrypted JSON, in Base64; `None` if the system has no random numbers.
-    pub(super) fn seal(&self, changes: &UserChanges) -> Option<String> {
+    pub(super) fn seal(&self, changes: &AclUserTableChanges) -> Option<String> {
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new().fill(&mut nonce).ok()?;
         let mut data = serde_json::to_vec(changes).ok()?;
@@ -41,7 +41,7 @@ impl UserRecordCipher {
     }
 
     /// The reverse of [`Self::seal`]; `None` if the key is another one, or the text was changed.
-    pub(super) fn open(&self, sealed: &str) -> Option<UserChanges> {
+    pub(super) fn open(&self, sealed: &str) -> Option<AclUserTableChanges> {
         let mut bytes = BASE64.decode(sealed).ok()?;
         let (nonce, data) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
@@ -54,10 +54,10 @@ mod tests {
     use protocol::body::DataVersion;
 
     use super::*;
-    use crate::access::users::User;
+    use crate::access::users::AclUser;
 
-    fn cipher(secret: &str) -> Option<UserRecordCipher> {
-        UserRecordCipher::new(&Credentials {
+    fn cipher(secret: &str) -> Option<AclUserRecordCipher> {
+        AclUserRecordCipher::new(&Credentials {
             access_key: "broker".to_owned(),
             secret_key: secret.to_owned(),
             security_token: None,
@@ -66,9 +66,9 @@ mod tests {
 
     #[test]
     fn only_a_broker_with_the_same_secret_reads_the_users() {
-        let changes = UserChanges {
+        let changes = AclUserTableChanges {
             version: DataVersion::default(),
-            users: vec![User::administrator("root", "password-of-root")],
+            users: vec![AclUser::administrator("root", "password-of-root")],
             deleted: vec!["former".to_owned()],
         };
         let own = cipher("one").unwrap();

@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use protocol::body::SetMessageRequestModeRequestBody;
 use protocol::message::{property, push_property};
-use store::{AppendResult, AppendedRecord, DiskReservePriority, PutError, PutMessage, TagsCode};
+use store::{
+    AppendPriorityOnFullDisk, AppendResult, AppendedRecord, PutError, PutMessage, TagsCode,
+};
 
-use super::record::{self, ITEMS_PER_ROW, StateLogRow, StateRecordEncoder, StateRecordKind};
+use super::record::{self, ITEMS_PER_ROW, StateLogRecordEncoder, StateLogRecordKind, StateLogRow};
 use super::{
     DelayedDeliveryProgress, FLUSH_TIMEOUT, StateLog, StateLogInner, StateLogMetadataManagers,
 };
@@ -34,11 +36,11 @@ impl StateLog {
         let mut inner = self.inner.lock();
         let safe_until = self.store.flushed_offset().min(self.store.confirm_offset());
         if let Some(snapshot) = inner
-            .snapshot_range
+            .snapshot_phy_range
             .as_ref()
             .filter(|s| s.end <= safe_until)
         {
-            inner.durable_snapshot_offset = snapshot.start;
+            inner.durable_snapshot_phy_offset = snapshot.start;
         }
         if self.is_writer() {
             inner.needs_snapshot |= self.is_snapshot_due(&inner);
@@ -72,10 +74,10 @@ impl StateLog {
     pub fn flush_metadata(&self) -> Result<u64, PutError> {
         let mut inner = self.inner.lock();
         let mut deletions = inner.pending_deletions.iter();
-        if self.has_unlogged_metadata() || deletions.any(|d| d.end_phy_offset.is_none()) {
+        if self.has_unlogged_metadata() || deletions.any(|d| d.record_end_phy_offset.is_none()) {
             self.write_changes(&mut inner)?;
         }
-        inner.metadata_end_offset.ok_or(PutError::NotLeader)
+        inner.metadata_end_phy_offset.ok_or(PutError::NotLeader)
     }
 
     /// Lets the next [`Self::tick`] append topics, groups and users that only the files have.
@@ -95,7 +97,7 @@ impl StateLog {
     pub(crate) fn append_no_op(&self) -> Result<(), PutError> {
         let mut inner = self.inner.lock();
         self.prepare_append(&mut inner)?;
-        let appended = self.write_record(StateRecordKind::Changes, record::NO_ROWS)?;
+        let appended = self.write_record(StateLogRecordKind::Changes, record::NO_ROWS)?;
         inner.bytes_since_snapshot += appended.end_phy_offset - appended.phy_offset;
         Ok(())
     }
@@ -109,19 +111,19 @@ impl StateLog {
     /// next snapshot if the log has refused it.
     pub fn has_unlogged_subscriptions(&self) -> bool {
         let inner = self.inner.lock();
-        inner.needs_snapshot || self.lite.has_unlogged()
+        inner.needs_snapshot || self.lite_subscriptions.has_unlogged()
     }
 
     fn unlogged_metadata_count(&self) -> usize {
         let metadata = self.metadata.get();
-        metadata.map_or(0, |metadata| metadata.unlogged.len())
+        metadata.map_or(0, |metadata| metadata.changes_pending_state_log.len())
     }
 
     /// Notes that the first `count` unlogged changes are in the log below `end`.
     fn mark_metadata_logged(&self, inner: &mut StateLogInner, count: usize, end: u64) {
         if let Some(metadata) = self.metadata.get().filter(|_| count > 0) {
-            metadata.unlogged.remove_first(count);
-            inner.metadata_end_offset = Some(end);
+            metadata.changes_pending_state_log.remove_first(count);
+            inner.metadata_end_phy_offset = Some(end);
         }
     }
 
@@ -129,7 +131,7 @@ impl StateLog {
     pub fn note_progress(&self, progress: &DelayedDeliveryProgress) {
         let mut inner = self.inner.lock();
         if self.is_writer() {
-            inner.progress.merge(progress);
+            inner.delay_progress.merge(progress);
         }
     }
 
@@ -142,7 +144,7 @@ impl StateLog {
     /// appended then.
     pub fn append_delivery(
         &self,
-        priority: DiskReservePriority,
+        priority: AppendPriorityOnFullDisk,
         messages: &[PutMessage<'_>],
         sources: Vec<u64>,
         progress: &DelayedDeliveryProgress,
@@ -153,13 +155,13 @@ impl StateLog {
         let intent =
             (!self.store.is_raft_log()).then(|| encode(&[StateLogRow::Delivering(sources)]));
         let body = encode(&progress.rows_since(&DelayedDeliveryProgress::default()));
-        let kind = StateRecordKind::Changes;
+        let kind = StateLogRecordKind::Changes;
         let appended = self.append(priority, intent.as_deref(), messages, kind, &body)?;
         let size = |record: &AppendedRecord| u64::from(record.size);
         let message_bytes: u64 = appended.records.iter().map(size).sum();
         inner.bytes_since_snapshot += appended.end_phy_offset - appended.phy_offset - message_bytes;
-        inner.progress.merge(progress);
-        inner.logged_progress.merge(progress);
+        inner.delay_progress.merge(progress);
+        inner.logged_delay_progress.merge(progress);
         Ok(appended)
     }
 
@@ -187,10 +189,10 @@ impl StateLog {
         let mut inner = self.inner.lock();
         self.catch_up_or_detach(&mut inner);
         // On a full disk, a newer snapshot cannot be written before this part is deleted.
-        if inner.durable_snapshot_offset >= log.end {
+        if inner.durable_snapshot_phy_offset >= log.end {
             debug_assert!(
                 inner
-                    .snapshot_range
+                    .snapshot_phy_range
                     .as_ref()
                     .is_none_or(|s| s.start >= log.end),
                 "retention never passes the newest snapshot"
@@ -201,12 +203,12 @@ impl StateLog {
         let is_last = |s: &Range<u64>| s.end <= log.end && s.end == self.store.appended_offset();
         let is_in_the_way = |s: &Range<u64>| s.start < log.end && !is_last(s);
         if self.is_writer()
-            && inner.snapshot_range.as_ref().is_none_or(is_in_the_way)
+            && inner.snapshot_phy_range.as_ref().is_none_or(is_in_the_way)
             && let Err(error) = self.write_snapshot(&mut inner)
         {
             tracing::warn!(%error, "cannot append a snapshot of offsets and progress");
         }
-        let Some(snapshot) = inner.snapshot_range.clone() else {
+        let Some(snapshot) = inner.snapshot_phy_range.clone() else {
             return true;
         };
         drop(inner);
@@ -219,7 +221,7 @@ impl StateLog {
     /// every segment gets one.
     fn is_snapshot_due(&self, inner: &StateLogInner) -> bool {
         let (min, end) = (self.store.min_phy_offset(), self.store.appended_offset());
-        let last = inner.snapshot_range.clone().unwrap_or(min..min);
+        let last = inner.snapshot_phy_range.clone().unwrap_or(min..min);
         let segment = |position: u64| position / self.store.segment_size();
         let grown = end.saturating_sub(last.end);
         inner.bytes_since_snapshot > MIN_CHANGE_BYTES.max(2 * inner.snapshot_bytes)
@@ -233,7 +235,7 @@ impl StateLog {
         if !self.is_writer() {
             return Err(PutError::Busy("this broker is not the master of its group"));
         }
-        if inner.needs_snapshot || inner.snapshot_range.is_none() {
+        if inner.needs_snapshot || inner.snapshot_phy_range.is_none() {
             self.write_snapshot(inner)?;
         }
         Ok(())
@@ -243,8 +245,8 @@ impl StateLog {
         let has_changes = self.offsets.has_unlogged()
             || self.has_unlogged_metadata()
             || self.locks.get().is_some_and(|locks| locks.has_unlogged())
-            || self.lite.has_unlogged()
-            || inner.progress != inner.logged_progress;
+            || self.lite_subscriptions.has_unlogged()
+            || inner.delay_progress != inner.logged_delay_progress;
         if !has_changes && !inner.needs_snapshot && self.is_writer() {
             return Ok(());
         }
@@ -252,10 +254,12 @@ impl StateLog {
         // A consumer commits its offset before it unlocks its queue.
         let locks = self.locks.get().map(|all| (all, all.take_unlogged()));
         // A subscription follows the offset at which it begins.
-        let lite = self.lite.take_unlogged();
+        let lite = self.lite_subscriptions.take_unlogged();
         let has_lite = !lite.is_empty();
         let offsets = self.offsets.take_unlogged(ITEMS_PER_ROW);
-        let mut rows = inner.progress.rows_since(&inner.logged_progress);
+        let mut rows = inner
+            .delay_progress
+            .rows_since(&inner.logged_delay_progress);
         rows.extend(offsets.iter().cloned().map(StateLogRow::Offsets));
         if let Some((_, locks)) = &locks {
             rows.extend(locks.iter().cloned().map(StateLogRow::QueueLock));
@@ -269,7 +273,7 @@ impl StateLog {
             self.offsets.restore_unlogged(&offsets);
             return Err(error);
         }
-        inner.logged_progress = inner.progress.clone();
+        inner.logged_delay_progress = inner.delay_progress.clone();
         Ok(())
     }
 
@@ -283,19 +287,20 @@ impl StateLog {
         self.prepare_append(inner)?;
         let (mut all, mut changes) = (Vec::new(), 0);
         if let Some(metadata) = self.metadata.get() {
-            let unlogged = metadata.unlogged.to_vec();
+            let unlogged = metadata.changes_pending_state_log.to_vec();
             changes = unlogged.len();
             all = metadata.change_rows(unlogged, self.row_limit());
         }
         all.extend(rows);
         let has_barrier = all.iter().any(StateLogRow::is_barrier);
-        let mut last = 0..inner.metadata_end_offset.unwrap_or(0);
+        let mut last = 0..inner.metadata_end_phy_offset.unwrap_or(0);
         for body in record::encode(&all, self.record_limit()) {
-            let appended = self.write_record(StateRecordKind::Changes, &body)?;
+            let appended = self.write_record(StateLogRecordKind::Changes, &body)?;
             inner.bytes_since_snapshot += appended.end_phy_offset - appended.phy_offset;
             last = appended.phy_offset..appended.end_phy_offset;
             if has_barrier {
-                self.barrier_phy_offset.store(last.start, Ordering::Release);
+                self.last_delete_or_reset_phy_offset
+                    .store(last.start, Ordering::Release);
             }
         }
         self.mark_metadata_logged(inner, changes, last.end);
@@ -310,21 +315,21 @@ impl StateLog {
         // A part of it would be useless, and take the room that consumers need.
         let size = || bodies.iter().map(Vec::len).sum();
         self.store
-            .check_writable(DiskReservePriority::Essential, size)?;
+            .check_writable(AppendPriorityOnFullDisk::Essential, size)?;
         let (mut extent, mut bytes) = (None::<Range<u64>>, 0);
         for (at, body) in bodies.iter().enumerate() {
             let kind = if at + 1 == bodies.len() {
-                StateRecordKind::SnapshotEnd
+                StateLogRecordKind::SnapshotEnd
             } else {
-                StateRecordKind::SnapshotPart
+                StateLogRecordKind::SnapshotPart
             };
             let appended = self.write_record(kind, body)?;
             extent = Some(extent.map_or(appended.phy_offset, |e| e.start)..appended.end_phy_offset);
             bytes += appended.end_phy_offset - appended.phy_offset;
-            self.barrier_phy_offset
+            self.last_delete_or_reset_phy_offset
                 .store(appended.phy_offset, Ordering::Release);
         }
-        if let (None, Some(extent)) = (&inner.snapshot_range, &extent) {
+        if let (None, Some(extent)) = (&inner.snapshot_phy_range, &extent) {
             // Until it is on disk, a backup or a power cut leaves only the files, which must not
             // get ahead of the log.
             self.store.wait_flushed(extent.end, FLUSH_TIMEOUT);
@@ -332,12 +337,12 @@ impl StateLog {
         let end = extent.as_ref().map_or(0, |e| e.end);
         self.mark_metadata_logged(inner, changes, end);
         for deletion in &mut inner.pending_deletions {
-            deletion.end_phy_offset.get_or_insert(end);
-            inner.metadata_end_offset = Some(end);
+            deletion.record_end_phy_offset.get_or_insert(end);
+            inner.metadata_end_phy_offset = Some(end);
         }
         self.set_snapshot(inner, extent);
         (inner.snapshot_bytes, inner.bytes_since_snapshot) = (bytes, 0);
-        inner.logged_progress = inner.progress.clone();
+        inner.logged_delay_progress = inner.delay_progress.clone();
         inner.needs_snapshot = false;
         Ok(())
     }
@@ -346,17 +351,17 @@ impl StateLog {
         // Read before the queue ends.
         let position = self.store.appended_offset();
         let min = self.store.min_phy_offset();
-        self.topic_deletion_offsets
+        self.deletion_phy_offset_by_topic
             .write()
             .retain(|_, at| *at > min);
         // Deletions come first, because they end the rows before them.
         let deleted: BTreeMap<String, u64> = self
-            .topic_deletion_offsets
+            .deletion_phy_offset_by_topic
             .read()
             .clone()
             .into_iter()
             .collect();
-        let mut rows = StateRecordEncoder::new(self.record_limit());
+        let mut rows = StateLogRecordEncoder::new(self.record_limit());
         rows.extend(
             deleted
                 .into_iter()
@@ -366,21 +371,21 @@ impl StateLog {
                 }),
         );
         if let Some(metadata) = self.metadata.get() {
-            let deleted = inner.unlogged_deletions.iter();
+            let deleted = inner.topic_deletions_to_append.iter();
             rows.extend(deleted.map(|topic| StateLogRow::Topics(vec![topic.clone()])));
             rows.extend(metadata.snapshot_rows(self.row_limit()));
         }
         rows.extend(
             inner
-                .progress
+                .delay_progress
                 .rows_since(&DelayedDeliveryProgress::default()),
         );
         let modes = self.request_modes.rows();
         rows.extend(modes.into_iter().map(StateLogRow::RequestMode));
-        self.delivered_phy_offsets
+        self.delivered_delayed_phy_offsets
             .write()
             .retain(|position| *position >= min);
-        let delivered = Vec::from_iter(self.delivered_phy_offsets.read().iter().copied());
+        let delivered = Vec::from_iter(self.delivered_delayed_phy_offsets.read().iter().copied());
         let delivered = delivered.chunks(ITEMS_PER_ROW).map(<[u64]>::to_vec);
         rows.extend(delivered.map(StateLogRow::Delivered));
         self.offsets.clear_unlogged();
@@ -391,7 +396,7 @@ impl StateLog {
         if let Some(locks) = self.locks.get() {
             rows.extend(locks.rows().into_iter().map(StateLogRow::QueueLock));
         }
-        let lite = self.lite.snapshot_rows();
+        let lite = self.lite_subscriptions.snapshot_rows();
         rows.extend(lite.into_iter().map(StateLogRow::LiteSubscriptions));
         for (topic, queue_ids) in self.store.queues() {
             if inner.is_being_deleted(&topic) {
@@ -426,14 +431,18 @@ impl StateLog {
 
     /// Waits a moment if the log is busy, so that a large snapshot need not begin again. A Raft log
     /// may stay busy for as long as it has no majority.
-    fn write_record(&self, kind: StateRecordKind, body: &[u8]) -> Result<AppendResult, PutError> {
+    fn write_record(
+        &self,
+        kind: StateLogRecordKind,
+        body: &[u8],
+    ) -> Result<AppendResult, PutError> {
         let mut retries = if self.store.is_raft_log() {
             0
         } else {
             BUSY_RETRIES
         };
         loop {
-            let appended = self.append(DiskReservePriority::Essential, None, &[], kind, body);
+            let appended = self.append(AppendPriorityOnFullDisk::Essential, None, &[], kind, body);
             self.store.drive();
             if retries == 0 || !matches!(appended, Err(PutError::Busy(_))) {
                 return appended;
@@ -447,10 +456,10 @@ impl StateLog {
     /// Appends messages and a state record behind them. `intent` is the body of one before them.
     fn append(
         &self,
-        priority: DiskReservePriority,
+        priority: AppendPriorityOnFullDisk,
         intent: Option<&[u8]>,
         messages: &[PutMessage<'_>],
-        kind: StateRecordKind,
+        kind: StateLogRecordKind,
         body: &[u8],
     ) -> Result<AppendResult, PutError> {
         self.with_record(kind, body, |record| {
@@ -463,7 +472,7 @@ impl StateLog {
     /// Calls `append` with a state record.
     pub(super) fn with_record<T>(
         &self,
-        kind: StateRecordKind,
+        kind: StateLogRecordKind,
         body: &[u8],
         append: impl FnOnce(PutMessage<'_>) -> Result<T, PutError>,
     ) -> Result<T, PutError> {

@@ -19,14 +19,14 @@ use admin::AdminClient;
 use broker_core::BrokerState;
 use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::node::role::ReplicaRole;
-use broker_core::service::{NextServiceStep, Service, ServiceSignal};
+use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
 use remoting::RemotingClient;
 
 use self::rule::{
-    ActingMasterDecision, ActingMasterInputs, BrokerAddressesById, MasterAbsenceTracker,
+    ActingMasterDecision, ActingMasterDecisionInputs, BrokerAddressesById, MasterAbsenceTracker,
 };
-use self::sender::EscapeSender;
-use crate::master_services::MasterServices;
+use self::sender::RemoteEscapeSender;
+use crate::master_services::MasterOnlyServices;
 use crate::replication::ha::metadata_sync;
 
 /// Limit for the request to a name server for the members of the group.
@@ -37,19 +37,19 @@ fn milliseconds(value: impl TryInto<u64>) -> Duration {
 }
 
 /// Decides whether this broker acts for its master.
-pub(crate) struct ActingMaster {
+pub(crate) struct SlaveActingMasterService {
     state: Arc<BrokerState>,
-    master_services: Arc<MasterServices>,
+    master_services: Arc<MasterOnlyServices>,
     namesrv_client: RemotingClient,
     tracker: MasterAbsenceTracker,
 }
 
-impl Service for ActingMaster {
-    fn signal(&self) -> &Arc<ServiceSignal> {
+impl Service for SlaveActingMasterService {
+    fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         self.state.acting_master.signal()
     }
 
-    fn step(&mut self) -> NextServiceStep {
+    fn step(&mut self) -> ServiceNextStepSchedule {
         let view = self.view();
         let members = || Self::members(&self.state, &self.namesrv_client);
         match self.tracker.step(&view, members) {
@@ -57,7 +57,7 @@ impl Service for ActingMaster {
             ActingMasterDecision::End => self.end(),
             ActingMasterDecision::GoOn => {}
         }
-        NextServiceStep::After(milliseconds(
+        ServiceNextStepSchedule::After(milliseconds(
             self.state.node.config().broker_heartbeat_interval,
         ))
     }
@@ -69,11 +69,11 @@ impl Service for ActingMaster {
     }
 }
 
-impl ActingMaster {
+impl SlaveActingMasterService {
     /// `None` unless the broker is configured as a slave. Elected members start undecided.
     pub(crate) fn of_slave(
         state: &Arc<BrokerState>,
-        master_services: &Arc<MasterServices>,
+        master_services: &Arc<MasterOnlyServices>,
     ) -> Option<Self> {
         (state.node.role.role() == ReplicaRole::Slave).then(|| Self {
             state: Arc::clone(state),
@@ -83,7 +83,7 @@ impl ActingMaster {
         })
     }
 
-    fn view(&self) -> ActingMasterInputs {
+    fn view(&self) -> ActingMasterDecisionInputs {
         let BrokerState {
             node,
             metadata_sync,
@@ -92,10 +92,11 @@ impl ActingMaster {
             ..
         } = &*self.state;
         let (config, role) = (node.config(), node.role.current());
-        ActingMasterInputs {
+        ActingMasterDecisionInputs {
             now: node.clock.monotonic(),
             broker_id: role.broker_id,
-            enabled: config.enable_slave_acting_master && config.enable_remote_escape,
+            is_acting_master_enabled: config.enable_slave_acting_master
+                && config.enable_remote_escape,
             has_master: role.master.address.is_some()
                 || metadata_sync.is_master_reachable()
                 || ha_client.status().has_heard_master,
@@ -109,7 +110,7 @@ impl ActingMaster {
         let config = state.node.config();
         let admin = AdminClient::new(client.clone(), config.namesrv_addr.clone())
             .with_timeout(NAMESRV_TIMEOUT);
-        state.pools.blocking.wait(async {
+        state.pools.admin_requests.wait(async {
             let mut found: Option<BrokerAddressesById> = None;
             for name_server in admin.name_server_addresses().await.ok()? {
                 // Name servers of 4.x do not know the request for the members of one group (901).
@@ -124,20 +125,23 @@ impl ActingMaster {
         })
     }
 
-    fn begin(&self, view: &ActingMasterInputs, mut members: BrokerAddressesById) {
+    fn begin(&self, view: &ActingMasterDecisionInputs, mut members: BrokerAddressesById) {
         members.remove(&view.broker_id);
         let others: Vec<String> = members.into_values().collect();
         // Another slave may have acted until now.
-        let taken =
-            metadata_sync::merge_slave_progress(&self.state, &self.state.master_client, &others);
-        self.state.pools.blocking.wait(taken);
+        let taken = metadata_sync::merge_slave_progress(
+            &self.state,
+            &self.state.other_masters_client,
+            &others,
+        );
+        self.state.pools.admin_requests.wait(taken);
         if !self.state.acting_master.begin(view.master_returned_at) {
             return;
         }
         tracing::warn!(
             "the master of this group is gone: this slave sends delayed messages, timer messages and half messages to other masters until it is back"
         );
-        let sender = EscapeSender::new(&self.state, self.state.master_client.clone());
+        let sender = RemoteEscapeSender::new(&self.state, self.state.other_masters_client.clone());
         if let Err(error) = self
             .master_services
             .start(&DueMessageDestination::OtherMasters(Arc::new(sender)))

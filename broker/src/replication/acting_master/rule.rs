@@ -12,11 +12,11 @@ pub(super) type BrokerAddressesById = BTreeMap<i64, String>;
 
 /// What a slave knows at a moment. Times are those of the monotonic clock.
 #[derive(Clone, Debug)]
-pub(super) struct ActingMasterInputs {
+pub(super) struct ActingMasterDecisionInputs {
     pub(super) now: Duration,
     pub(super) broker_id: i64,
     /// `enableSlaveActingMaster` and `enableRemoteEscape`.
-    pub(super) enabled: bool,
+    pub(super) is_acting_master_enabled: bool,
     /// A name server names a master, or a master has answered on an open connection.
     pub(super) has_master: bool,
     /// When a returning master asked this slave to stop.
@@ -39,8 +39,8 @@ pub(super) enum ActingMasterDecision {
 /// Remembers how long the master has been gone, and whether this slave acts for it.
 #[derive(Debug, Default)]
 pub(super) struct MasterAbsenceTracker {
-    gone_since: Option<Duration>,
-    is_acting: bool,
+    absent_since: Option<Duration>,
+    is_acting_master: bool,
 }
 
 impl MasterAbsenceTracker {
@@ -48,17 +48,17 @@ impl MasterAbsenceTracker {
     /// answers. It is called only if the response matters.
     pub(super) fn step(
         &mut self,
-        view: &ActingMasterInputs,
+        view: &ActingMasterDecisionInputs,
         members: impl FnOnce() -> Option<BrokerAddressesById>,
     ) -> ActingMasterDecision {
         let returns = view
             .master_returned_at
             .is_some_and(|at| view.now.saturating_sub(at) < MASTER_RETURN_GRACE);
-        if !view.enabled || view.has_master || returns {
-            self.gone_since = None;
+        if !view.is_acting_master_enabled || view.has_master || returns {
+            self.absent_since = None;
             return self.end();
         }
-        let since = *self.gone_since.get_or_insert(view.now);
+        let since = *self.absent_since.get_or_insert(view.now);
         if view.now.saturating_sub(since) < view.master_absence_timeout {
             return ActingMasterDecision::GoOn;
         }
@@ -66,16 +66,16 @@ impl MasterAbsenceTracker {
             // This slave may be the only one that the name servers do not reach.
             None => ActingMasterDecision::GoOn,
             Some(members) if members.keys().next() != Some(&view.broker_id) => self.end(),
-            Some(_) if self.is_acting => ActingMasterDecision::GoOn,
+            Some(_) if self.is_acting_master => ActingMasterDecision::GoOn,
             Some(members) => {
-                self.is_acting = true;
+                self.is_acting_master = true;
                 ActingMasterDecision::Begin(members)
             }
         }
     }
 
     fn end(&mut self) -> ActingMasterDecision {
-        if std::mem::take(&mut self.is_acting) {
+        if std::mem::take(&mut self.is_acting_master) {
             ActingMasterDecision::End
         } else {
             ActingMasterDecision::GoOn
@@ -89,16 +89,21 @@ mod tests {
 
     /// A second, what the slave knows then, the ids that name servers return, and what the slave
     /// does.
-    type ScenarioStep<'a> = (u64, fn(&mut ActingMasterInputs), Option<&'a [i64]>, &'a str);
+    type ScenarioStep<'a> = (
+        u64,
+        fn(&mut ActingMasterDecisionInputs),
+        Option<&'a [i64]>,
+        &'a str,
+    );
 
     /// Slave 1 in these moments.
     fn story(steps: &[ScenarioStep<'_>]) {
         let mut watch = MasterAbsenceTracker::default();
         for (second, change, ids, expected) in steps {
-            let mut view = ActingMasterInputs {
+            let mut view = ActingMasterDecisionInputs {
                 now: Duration::from_secs(*second),
                 broker_id: 1,
-                enabled: true,
+                is_acting_master_enabled: true,
                 has_master: false,
                 master_returned_at: None,
                 master_absence_timeout: Duration::from_secs(10),
@@ -114,9 +119,9 @@ mod tests {
         }
     }
 
-    fn alone(_: &mut ActingMasterInputs) {}
+    fn alone(_: &mut ActingMasterDecisionInputs) {}
 
-    fn with_master(view: &mut ActingMasterInputs) {
+    fn with_master(view: &mut ActingMasterDecisionInputs) {
         view.has_master = true;
     }
 
@@ -142,10 +147,10 @@ mod tests {
             (11, alone, Some(&[1, 2]), "begin"),
         ]);
         let mut watch = MasterAbsenceTracker::default();
-        let view = |second, broker_id| ActingMasterInputs {
+        let view = |second, broker_id| ActingMasterDecisionInputs {
             now: Duration::from_secs(second),
             broker_id,
-            enabled: true,
+            is_acting_master_enabled: true,
             has_master: false,
             master_returned_at: None,
             master_absence_timeout: Duration::ZERO,
@@ -178,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_returning_master_ends_it_before_it_is_registered() {
-        fn returned(view: &mut ActingMasterInputs) {
+        fn returned(view: &mut ActingMasterDecisionInputs) {
             view.master_returned_at = Some(Duration::from_secs(12));
         }
         story(&[
@@ -194,8 +199,8 @@ mod tests {
 
     #[test]
     fn nothing_happens_while_the_keys_are_not_set() {
-        fn off(view: &mut ActingMasterInputs) {
-            view.enabled = false;
+        fn off(view: &mut ActingMasterDecisionInputs) {
+            view.is_acting_master_enabled = false;
         }
         story(&[
             (0, off, Some(&[1]), ""),

@@ -30,7 +30,7 @@ const MAX_ROUTES: usize = 10_000;
 
 /// A master that takes messages of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct EscapeDestination {
+struct RemoteEscapeDestination {
     broker_name: String,
     address: String,
     queue_count: i32,
@@ -39,8 +39,8 @@ struct EscapeDestination {
 /// The masters of other groups that take messages of the topic. They are in the order of their
 /// names and begin with the first one behind this group, so that several groups without a master
 /// choose different ones.
-fn destinations(route: &TopicRouteData, own_name: &str) -> Vec<EscapeDestination> {
-    let mut found: Vec<EscapeDestination> = route
+fn destinations(route: &TopicRouteData, own_name: &str) -> Vec<RemoteEscapeDestination> {
+    let mut found: Vec<RemoteEscapeDestination> = route
         .queue_datas
         .iter()
         .filter(|queues| queues.broker_name != own_name)
@@ -48,7 +48,7 @@ fn destinations(route: &TopicRouteData, own_name: &str) -> Vec<EscapeDestination
         .filter_map(|queues| {
             let mut groups = route.broker_datas.iter();
             let group = groups.find(|group| group.broker_name == queues.broker_name)?;
-            Some(EscapeDestination {
+            Some(RemoteEscapeDestination {
                 broker_name: queues.broker_name.clone(),
                 address: group.broker_addrs.get(&MASTER_ID)?.clone(),
                 queue_count: queues.write_queue_nums,
@@ -64,7 +64,7 @@ fn destinations(route: &TopicRouteData, own_name: &str) -> Vec<EscapeDestination
 /// The send of this message to a master. Messages of one queue stay together.
 fn request(
     message: &EscapeMessage<'_>,
-    to: &EscapeDestination,
+    to: &RemoteEscapeDestination,
     inner_group: &str,
 ) -> RemotingCommand {
     let record = &message.record;
@@ -112,16 +112,16 @@ fn is_stored(code: i32) -> bool {
 }
 
 /// See the description of this file.
-pub(super) struct EscapeSender {
+pub(super) struct RemoteEscapeSender {
     admin: AdminClient,
     namesrv_client: AdminClient,
     runtime: Handle,
     broker_name: String,
     default_producer_group: String,
-    routes: Mutex<HashMap<String, (Instant, Vec<EscapeDestination>)>>,
+    cached_destinations_by_topic: Mutex<HashMap<String, (Instant, Vec<RemoteEscapeDestination>)>>,
 }
 
-impl EscapeSender {
+impl RemoteEscapeSender {
     pub(super) fn new(state: &BrokerState, client: RemotingClient) -> Self {
         let config = state.node.config();
         let (name, id) = (&config.broker_name, config.broker_id);
@@ -132,15 +132,18 @@ impl EscapeSender {
                 config.namesrv_addr.clone(),
             )
             .with_timeout(SEND_TIMEOUT),
-            runtime: state.pools.blocking.runtime().clone(),
+            runtime: state.pools.admin_requests.runtime().clone(),
             broker_name: name.clone(),
             default_producer_group: format!("InnerProducerGroup_{name}_{id}"),
-            routes: Mutex::default(),
+            cached_destinations_by_topic: Mutex::default(),
         }
     }
 
-    async fn find_destinations(&self, topic: &str) -> Result<Vec<EscapeDestination>, AdminError> {
-        let known = self.routes.lock().get(topic).cloned();
+    async fn find_destinations(
+        &self,
+        topic: &str,
+    ) -> Result<Vec<RemoteEscapeDestination>, AdminError> {
+        let known = self.cached_destinations_by_topic.lock().get(topic).cloned();
         if let Some((asked, known)) = known
             && asked.elapsed() < ROUTE_TTL
         {
@@ -148,7 +151,7 @@ impl EscapeSender {
         }
         let route = self.namesrv_client.topic_route(topic).await?;
         let found = route.map_or_else(Vec::new, |route| destinations(&route, &self.broker_name));
-        let mut routes = self.routes.lock();
+        let mut routes = self.cached_destinations_by_topic.lock();
         if routes.len() >= MAX_ROUTES {
             routes.clear();
         }
@@ -160,7 +163,7 @@ impl EscapeSender {
     async fn send_one(
         &self,
         message: &EscapeMessage<'_>,
-        to: &[EscapeDestination],
+        to: &[RemoteEscapeDestination],
     ) -> Result<(), EscapeError> {
         let mut last = None;
         for to in to {
@@ -188,14 +191,16 @@ impl EscapeSender {
                 }
             }
         }
-        self.routes.lock().remove(message.topic);
+        self.cached_destinations_by_topic
+            .lock()
+            .remove(message.topic);
         Err(last.unwrap_or_else(|| EscapeError::NoDestination {
             topic: message.topic.to_owned(),
         }))
     }
 }
 
-impl EscapeBridge for EscapeSender {
+impl EscapeBridge for RemoteEscapeSender {
     fn send(&self, messages: &[EscapeMessage<'_>]) -> Vec<Result<(), EscapeError>> {
         let mut outcomes = Vec::with_capacity(messages.len());
         for messages in messages.chunks(MAX_CONCURRENT_SENDS) {

@@ -81,7 +81,7 @@ pub(super) fn encode(identity: &RaftPeerIdentity, channel: RaftChannelKind) -> V
 
 /// Why the greeting of a connection is refused.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum HandshakeError {
+pub(super) enum RaftPeerHandshakeError {
     #[error("it sent no greeting")]
     Timeout,
     #[error("it does not begin like a connection of a member")]
@@ -103,22 +103,22 @@ pub(super) enum HandshakeError {
 /// Another member has log files of another size.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{} has mappedFileSizeCommitLog={remote} and this member {local}: their logs cannot be equal",
+    "{} has mappedFileSizeCommitLog={peer_segment_bytes} and this member {own_segment_bytes}: their logs cannot be equal",
     broker_core::node::settings::name_of(*.peer_id)
 )]
 pub struct SegmentSizeMismatch {
     pub(super) peer_id: u64,
-    pub(super) remote: u64,
-    pub(super) local: u64,
+    pub(super) peer_segment_bytes: u64,
+    pub(super) own_segment_bytes: u64,
 }
 
 /// Length of the fields that follow this head.
-pub(super) fn length(head: [u8; HEAD]) -> Result<usize, HandshakeError> {
+pub(super) fn length(head: [u8; HEAD]) -> Result<usize, RaftPeerHandshakeError> {
     let length = usize::from(u16::from_be_bytes([head[5], head[6]]));
     match head {
-        _ if !head.starts_with(MAGIC) => Err(HandshakeError::WrongMagic),
-        [.., version, _, _] if version != VERSION => Err(HandshakeError::WrongVersion),
-        _ if length > MAX_FIELDS_BYTES => Err(HandshakeError::TooLong),
+        _ if !head.starts_with(MAGIC) => Err(RaftPeerHandshakeError::WrongMagic),
+        [.., version, _, _] if version != VERSION => Err(RaftPeerHandshakeError::WrongVersion),
+        _ if length > MAX_FIELDS_BYTES => Err(RaftPeerHandshakeError::TooLong),
         _ => Ok(length),
     }
 }

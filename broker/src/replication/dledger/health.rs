@@ -12,9 +12,9 @@ pub(super) struct RaftDriverWatchdog {
     /// The group's thread hangs if it has not finished a loop for this long.
     stall_timeout: Duration,
     started_at: Instant,
-    last_loop_ms: AtomicU64,
+    last_loop_finished_at_ms: AtomicU64,
     /// Whether the broker lost its role because the thread hung.
-    deposed: Mutex<bool>,
+    has_stepped_down_on_stall: Mutex<bool>,
     is_stopped: Mutex<bool>,
     stop_signal: Condvar,
 }
@@ -24,8 +24,8 @@ impl RaftDriverWatchdog {
         Self {
             stall_timeout,
             started_at: Instant::now(),
-            last_loop_ms: AtomicU64::new(0),
-            deposed: Mutex::new(false),
+            last_loop_finished_at_ms: AtomicU64::new(0),
+            has_stepped_down_on_stall: Mutex::new(false),
             is_stopped: Mutex::new(false),
             stop_signal: Condvar::new(),
         }
@@ -37,19 +37,20 @@ impl RaftDriverWatchdog {
 
     /// Notes that the thread has finished a loop.
     pub(super) fn beat(&self) {
-        self.last_loop_ms.store(self.now_ms(), Ordering::Release);
+        self.last_loop_finished_at_ms
+            .store(self.now_ms(), Ordering::Release);
     }
 
     /// Whether the thread hangs.
     pub(super) fn is_stalled(&self) -> bool {
-        let last = self.last_loop_ms.load(Ordering::Acquire);
+        let last = self.last_loop_finished_at_ms.load(Ordering::Acquire);
         Duration::from_millis(self.now_ms().saturating_sub(last)) >= self.stall_timeout
     }
 
     /// Whether the broker lost its role meanwhile. While the guard is held, no other thread can
     /// take the role away.
     pub(super) fn deposed(&self) -> MutexGuard<'_, bool> {
-        self.deposed.lock()
+        self.has_stepped_down_on_stall.lock()
     }
 
     /// Notes that the thread has ended.

@@ -11,7 +11,7 @@ use broker_raft::entry::{
     HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
     RaftLogCompactionPoint,
 };
-use broker_raft::gate::{RaftProposalGate, RaftProposalRejection};
+use broker_raft::gate::{RaftProposalRejection, RaftProposalSequencer};
 use store::{
     DoubleBufferedFile, FRAME_HEADER, LastShutdown, MessageStore, PutError, RaftEntryId,
     RaftFrameAppendHook, RaftFrameHeader,
@@ -44,9 +44,9 @@ pub struct RaftCommitLog {
     sync_flush: bool,
     last_index: u64,
     /// Index and end of entries that were not persisted at the last check, in ascending order.
-    unpersisted_entries: VecDeque<(u64, u64)>,
+    unpersisted_ends_by_index: VecDeque<(u64, u64)>,
     /// While there is no room: the time of the last wait for it.
-    last_full_at: Option<Instant>,
+    last_waited_for_space_at: Option<Instant>,
 }
 
 impl RaftCommitLog {
@@ -61,8 +61,8 @@ impl RaftCommitLog {
             last_index: store.last_entry().index,
             store,
             sync_flush,
-            unpersisted_entries: VecDeque::new(),
-            last_full_at: None,
+            unpersisted_ends_by_index: VecDeque::new(),
+            last_waited_for_space_at: None,
         })
     }
 
@@ -77,14 +77,14 @@ impl RaftCommitLog {
     fn added(&mut self, index: u64, end: u64) {
         let mark = self.mark();
         while self
-            .unpersisted_entries
+            .unpersisted_ends_by_index
             .front()
             .is_some_and(|e| e.1 <= mark)
         {
-            self.unpersisted_entries.pop_front();
+            self.unpersisted_ends_by_index.pop_front();
         }
         self.last_index = index;
-        self.unpersisted_entries.push_back((index, end));
+        self.unpersisted_ends_by_index.push_back((index, end));
     }
 
     fn frame(&self, entry: &RaftEntryDescriptor) -> io::Result<RaftFrameHeader> {
@@ -126,7 +126,7 @@ impl RaftEntryLog for RaftCommitLog {
             index: frame.index,
             term: frame.term,
             phy_offset: frame.phy_offset,
-            len: frame.len,
+            frame_len: frame.frame_len,
             kind: RaftEntryKind::from_u8(u8::try_from(frame.kind).ok()?)?,
         })
     }
@@ -147,7 +147,7 @@ impl RaftEntryLog for RaftCommitLog {
             f.index == entry.index
                 && f.term == entry.term
                 && f.phy_offset == entry.phy_offset
-                && f.len == entry.len
+                && f.frame_len == entry.frame_len
                 && f.kind == u32::from(entry.kind as u8)
                 && f.verify(frame)
         })
@@ -159,23 +159,23 @@ impl RaftEntryLog for RaftCommitLog {
             self.store.drive();
         }
         let rests = self
-            .last_full_at
+            .last_waited_for_space_at
             .is_some_and(|at| at.elapsed() < CAPACITY_BACKOFF);
         if !self.store.has_capacity(bytes) && !rests {
             self.store
                 .wait_flushed(self.store.written_offset(), CAPACITY_WAIT_TIMEOUT);
         }
         if self.store.has_capacity(bytes) {
-            self.last_full_at = None;
+            self.last_waited_for_space_at = None;
             return true;
         }
-        if self.last_full_at.is_none() {
+        if self.last_waited_for_space_at.is_none() {
             tracing::warn!(
                 "entries of the leader are refused: the disk is full, or too far behind"
             );
         }
         if !rests {
-            self.last_full_at = Some(Instant::now());
+            self.last_waited_for_space_at = Some(Instant::now());
         }
         false
     }
@@ -213,7 +213,7 @@ impl RaftEntryLog for RaftCommitLog {
             index,
             term,
             phy_offset: frame.phy_offset,
-            len: frame.len,
+            frame_len: frame.frame_len,
             kind,
         })
     }
@@ -237,11 +237,11 @@ impl RaftEntryLog for RaftCommitLog {
         self.store.truncate_from(index).map_err(failed)?;
         self.last_index = self.last_index.min(index.saturating_sub(1));
         while self
-            .unpersisted_entries
+            .unpersisted_ends_by_index
             .back()
             .is_some_and(|e| e.0 >= index)
         {
-            self.unpersisted_entries.pop_back();
+            self.unpersisted_ends_by_index.pop_back();
         }
         Ok(())
     }
@@ -255,14 +255,16 @@ impl RaftEntryLog for RaftCommitLog {
             .start_after(entry, base.phy_offset)
             .map_err(failed)?;
         self.last_index = base.index;
-        self.unpersisted_entries.clear();
+        self.unpersisted_ends_by_index.clear();
         Ok(())
     }
 
     fn persisted(&self) -> u64 {
         let mark = self.mark();
-        let done = self.unpersisted_entries.partition_point(|e| e.1 <= mark);
-        match self.unpersisted_entries.get(done) {
+        let done = self
+            .unpersisted_ends_by_index
+            .partition_point(|e| e.1 <= mark);
+        match self.unpersisted_ends_by_index.get(done) {
             Some((index, _)) => index - 1,
             None => self.last_index,
         }
@@ -270,12 +272,12 @@ impl RaftEntryLog for RaftCommitLog {
 }
 
 /// Gives each frame of the send path its place in the group's log.
-pub(super) struct RaftIndexAssigner {
-    pub(super) gate: Arc<RaftProposalGate>,
-    pub(super) wake: Box<dyn Fn() + Send + Sync>,
+pub(super) struct RaftEntryIndexAssigner {
+    pub(super) gate: Arc<RaftProposalSequencer>,
+    pub(super) wake_raft_driver: Box<dyn Fn() + Send + Sync>,
 }
 
-impl RaftFrameAppendHook for RaftIndexAssigner {
+impl RaftFrameAppendHook for RaftEntryIndexAssigner {
     fn stamp(&self, entry: RaftEntryId, position: u64, len: u32) -> Result<(), PutError> {
         let stamped = self
             .gate
@@ -294,8 +296,8 @@ impl RaftFrameAppendHook for RaftIndexAssigner {
                     "too many messages are waiting for the other members of the group",
                 ),
             })?;
-        if stamped.must_wake_driver {
-            (self.wake)();
+        if stamped.must_wake_raft_thread {
+            (self.wake_raft_driver)();
         }
         Ok(())
     }
@@ -309,7 +311,7 @@ pub struct PersistedRaftState {
     /// A position up to which the log was committed when the file was written.
     pub committed_phy_offset: u64,
     /// Identifies the boot of the machine in which the file was written.
-    boot_id: [u8; 16],
+    os_boot_id: [u8; 16],
     /// Whether the member acknowledged only entries that were on disk.
     sync_flush: bool,
 }
@@ -322,7 +324,7 @@ impl PersistedRaftState {
     pub fn may_have_lost(&self, last_stop: LastShutdown, end: u64) -> bool {
         let memory_lost = match last_stop {
             LastShutdown::Clean => false,
-            LastShutdown::Killed => !store::is_same_boot(&self.boot_id),
+            LastShutdown::Killed => !store::is_same_boot(&self.os_boot_id),
             LastShutdown::PowerLost => true,
         };
         (memory_lost && !self.sync_flush) || end < self.committed_phy_offset
@@ -339,7 +341,7 @@ pub struct RaftStateFile {
     file: DoubleBufferedFile,
     committed_phy_offset: Arc<AtomicU64>,
     store: Arc<MessageStore>,
-    boot_id: [u8; 16],
+    os_boot_id: [u8; 16],
     sync_flush: bool,
 }
 
@@ -361,7 +363,7 @@ impl RaftStateFile {
             file: DoubleBufferedFile::new(state_path(directory)),
             committed_phy_offset: committed,
             store,
-            boot_id: store::boot_id(),
+            os_boot_id: store::boot_id(),
             sync_flush: flushed,
         }
     }
@@ -391,7 +393,7 @@ fn decode(bytes: &[u8]) -> Option<PersistedRaftState> {
     Some(PersistedRaftState {
         hard_state: HardState::decode(state)?,
         committed_phy_offset: u64::from_be_bytes(*position),
-        boot_id: *boot_id,
+        os_boot_id: *boot_id,
         sync_flush: flushed == &[1],
     })
 }
@@ -408,7 +410,7 @@ impl HardStateStore for RaftStateFile {
         };
         let committed = self.committed_phy_offset.load(Ordering::Acquire).min(kept);
         let mut bytes = committed.to_be_bytes().to_vec();
-        bytes.extend_from_slice(&self.boot_id);
+        bytes.extend_from_slice(&self.os_boot_id);
         bytes.push(u8::from(self.sync_flush));
         bytes.extend_from_slice(&state.encode());
         fs::create_dir_all(&self.directory)?;
@@ -418,7 +420,7 @@ impl HardStateStore for RaftStateFile {
 
 #[cfg(test)]
 mod tests {
-    use broker_raft::entry::{Membership, RaftMemberRecoveryState};
+    use broker_raft::entry::{Membership, RaftMemberDataLossState};
 
     use super::*;
 
@@ -437,9 +439,9 @@ mod tests {
             term: 3,
             vote: 2,
             commit: 70,
-            recovery_state: RaftMemberRecoveryState::Recovered,
-            session: 9,
-            memberships: vec![(0, Membership::of_voters([(1, "a:1".to_owned())]))],
+            data_loss_state: RaftMemberDataLossState::Recovered,
+            incarnation: 9,
+            memberships_by_start_index: vec![(0, Membership::of_voters([(1, "a:1".to_owned())]))],
         };
         let committed = Arc::new(AtomicU64::new(4096));
         let log = tempfile::tempdir().unwrap();
@@ -482,7 +484,7 @@ mod tests {
             lost(&asynchronous, LastShutdown::PowerLost),
             "its disk failed"
         );
-        asynchronous.boot_id[0] ^= 1;
+        asynchronous.os_boot_id[0] ^= 1;
         assert!(
             lost(&asynchronous, LastShutdown::Killed),
             "the store cannot know yet"
@@ -492,7 +494,7 @@ mod tests {
             "before the machine went down"
         );
         let mut synchronous = saved(dir.path(), true);
-        synchronous.boot_id[0] ^= 1;
+        synchronous.os_boot_id[0] ^= 1;
         assert!(
             !lost(&synchronous, LastShutdown::PowerLost),
             "all of it was on disk"

@@ -15,14 +15,14 @@ const MAX_IDENTITIES: usize = 4 * MAX_MEMBERS;
 /// This member, and the reports of the others.
 pub(super) struct RaftPeerIdentities {
     own: RaftPeerIdentity,
-    announced: Mutex<BTreeMap<u64, RaftPeerIdentity>>,
+    announced_by_peer_id: Mutex<BTreeMap<u64, RaftPeerIdentity>>,
 }
 
 impl RaftPeerIdentities {
     pub(super) fn new(own: RaftPeerIdentity) -> Self {
         Self {
             own,
-            announced: Mutex::default(),
+            announced_by_peer_id: Mutex::default(),
         }
     }
 
@@ -32,7 +32,7 @@ impl RaftPeerIdentities {
         caller: &RaftPeerIdentity,
     ) -> Result<(), SegmentSizeMismatch> {
         let before = {
-            let mut announced = self.announced.lock();
+            let mut announced = self.announced_by_peer_id.lock();
             let before = announced.insert(caller.id, caller.clone());
             // The ids of real members are small, so the highest are dropped.
             while announced.len() > MAX_IDENTITIES {
@@ -59,20 +59,20 @@ impl RaftPeerIdentities {
     fn disagrees(&self, other: &RaftPeerIdentity) -> Option<SegmentSizeMismatch> {
         (other.segment_size != self.own.segment_size).then_some(SegmentSizeMismatch {
             peer_id: other.id,
-            remote: other.segment_size,
-            local: self.own.segment_size,
+            peer_segment_bytes: other.segment_size,
+            own_segment_bytes: self.own.segment_size,
         })
     }
 
     /// Why the connection of some member is refused, if there is one.
     pub(super) fn config_mismatch(&self) -> Option<SegmentSizeMismatch> {
-        let announced = self.announced.lock();
+        let announced = self.announced_by_peer_id.lock();
         announced.values().find_map(|other| self.disagrees(other))
     }
 
     /// The main port of a member.
     pub(super) fn address(&self, id: u64) -> Option<String> {
-        self.announced
+        self.announced_by_peer_id
             .lock()
             .get(&id)
             .map(|announced| announced.address.clone())
@@ -83,7 +83,7 @@ impl RaftPeerIdentities {
         if id == self.own.id {
             return Some(flush_mode(&self.own));
         }
-        self.announced.lock().get(&id).map(flush_mode)
+        self.announced_by_peer_id.lock().get(&id).map(flush_mode)
     }
 }
 
@@ -132,7 +132,7 @@ mod tests {
         for id in (2..5).chain(1_000..2_000) {
             assert_eq!(peers.record_handshake(&member(id, 1 << 20, true)), Ok(()));
         }
-        assert_eq!(peers.announced.lock().len(), MAX_IDENTITIES);
+        assert_eq!(peers.announced_by_peer_id.lock().len(), MAX_IDENTITIES);
         assert!((2..5).all(|id| peers.address(id).is_some()));
     }
 

@@ -20,12 +20,12 @@ use broker_core::node::role;
 use broker_core::node::role::MasterAddress;
 use broker_core::node::settings::{DLedgerConfig, name_of};
 use broker_raft::entry::{
-    HardState, Membership, RaftEntryLog as _, RaftMemberRecoveryState, RaftMembershipChange,
+    HardState, Membership, RaftEntryLog as _, RaftMemberDataLossState, RaftMembershipChange,
 };
-use broker_raft::gate::RaftProposalGate;
+use broker_raft::gate::RaftProposalSequencer;
 use broker_raft::member::{
-    LeaderIneligibility, RaftMember, RaftMemberError, RaftOutput, RaftRequestError, RaftRole,
-    RaftSettings, RaftStatus, TICK_MS, stall_timeout,
+    LeaderIneligibility, RaftAdminRequestError, RaftMember, RaftMemberError, RaftPendingActions,
+    RaftRole, RaftSettings, RaftStatus, TICK_MS, stall_timeout,
 };
 use protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
 use runtime::sync::mpsc;
@@ -34,10 +34,10 @@ use store::MessageStore;
 use tokio::time::Instant;
 
 use super::health::RaftDriverWatchdog;
-use super::log::{PersistedRaftState, RaftCommitLog, RaftIndexAssigner, RaftStateFile};
+use super::log::{PersistedRaftState, RaftCommitLog, RaftEntryIndexAssigner, RaftStateFile};
 use super::peers::RaftPeerIdentities;
 use super::transport::{
-    InboundRaftMessage, RaftPeerIdentity, RaftPeerTransport, RaftTransportHandler,
+    InboundRaftMessage, RaftPeerIdentity, RaftPeerTransport, RaftTransportEventHandler,
     SegmentSizeMismatch,
 };
 use crate::replication::log_health::{CommitLogHealthMonitor, CommitLogHealthSample};
@@ -69,11 +69,11 @@ enum RaftDriverEvent {
     Retire,
     Transfer(
         Option<u64>,
-        RaftDriverReplySender<Result<(), RaftRequestError>>,
+        RaftDriverReplySender<Result<(), RaftAdminRequestError>>,
     ),
     Change(
         RaftMembershipChange,
-        RaftDriverReplySender<Result<(), RaftRequestError>>,
+        RaftDriverReplySender<Result<(), RaftAdminRequestError>>,
     ),
     Stop,
 }
@@ -89,7 +89,7 @@ struct RaftDriverInbox {
 #[derive(Default)]
 struct RaftDriverEventQueue {
     queue: VecDeque<RaftDriverEvent>,
-    is_woken: bool,
+    has_pending_wakeup: bool,
     /// The thread has ended, and nothing takes events any more.
     closed: bool,
 }
@@ -107,7 +107,7 @@ impl RaftDriverInbox {
     /// Wakes the thread to look at frames or watermarks.
     fn wake(&self) {
         let mut events = self.events.lock();
-        if !std::mem::replace(&mut events.is_woken, true) {
+        if !std::mem::replace(&mut events.has_pending_wakeup, true) {
             self.event_arrived.notify_one();
         }
     }
@@ -120,7 +120,7 @@ impl RaftDriverInbox {
 
     fn take(&self, until: Instant) -> VecDeque<RaftDriverEvent> {
         let mut events = self.events.lock();
-        while events.queue.is_empty() && !events.is_woken {
+        while events.queue.is_empty() && !events.has_pending_wakeup {
             if self
                 .event_arrived
                 .wait_until(&mut events, until.into_std())
@@ -129,7 +129,7 @@ impl RaftDriverInbox {
                 break;
             }
         }
-        events.is_woken = false;
+        events.has_pending_wakeup = false;
         std::mem::take(&mut events.queue)
     }
 }
@@ -139,7 +139,7 @@ struct RaftMessageReceiver {
     peers: Arc<RaftPeerIdentities>,
 }
 
-impl RaftTransportHandler for RaftMessageReceiver {
+impl RaftTransportEventHandler for RaftMessageReceiver {
     fn on_message(&self, delivery: InboundRaftMessage) {
         self.inbox.push(RaftDriverEvent::Message(delivery));
     }
@@ -174,7 +174,7 @@ pub enum RaftDriverError {
 
 /// Why a member of a dledger group is not ready.
 #[derive(Debug, thiserror::Error)]
-pub enum DLedgerNotReady {
+pub enum DLedgerNotReadyReason {
     #[error(transparent)]
     Failed(RaftDriverError),
     #[error("the thread of this dledger member hangs, most likely because of its disk")]
@@ -219,7 +219,7 @@ pub struct DLedgerStartupState {
     raft_state: Option<PersistedRaftState>,
     /// The log was restored from a backup, and no member has begun with it yet.
     pub is_restored_backup: bool,
-    listener: runtime::net::BoundListener,
+    listener: runtime::net::UnregisteredTcpListener,
 }
 
 /// Reads the state file and binds the port, before the store is opened.
@@ -255,14 +255,14 @@ impl DLedgerHandle {
         config: DLedgerConfig,
     ) -> io::Result<Self> {
         let store = Arc::clone(&broker.store);
-        let flushed =
-            broker.node.settings.raw.flush_disk_type == config::broker::FlushDiskType::SyncFlush;
+        let flushed = broker.node.settings.raw_config.flush_disk_type
+            == config::broker::FlushDiskType::SyncFlush;
         let inbox = Arc::new(RaftDriverInbox::default());
-        let gate = Arc::new(RaftProposalGate::new(MAX_UNCOMMITTED_BYTES));
+        let gate = Arc::new(RaftProposalSequencer::new(MAX_UNCOMMITTED_BYTES));
         let waker = Arc::clone(&inbox);
-        store.set_frame_append_hook(Arc::new(RaftIndexAssigner {
+        store.set_frame_append_hook(Arc::new(RaftEntryIndexAssigner {
             gate: Arc::clone(&gate),
-            wake: Box::new(move || waker.wake()),
+            wake_raft_driver: Box::new(move || waker.wake()),
         }));
         let waker = Arc::clone(&inbox);
         store.on_watermark(Box::new(move |_| waker.wake()));
@@ -286,7 +286,7 @@ impl DLedgerHandle {
                 .as_ref()
                 .is_some_and(|s| s.may_have_lost(store.last_shutdown(), store.written_offset())),
             now_ms: u64::try_from(broker.node.clock.now_ms()).unwrap_or(0),
-            seed: fastrand::u64(..),
+            election_timeout_seed: fastrand::u64(..),
         };
         let saved = prepared.raft_state.map(|saved| saved.hard_state);
         let begun = prepared
@@ -324,19 +324,19 @@ impl DLedgerHandle {
             store: Arc::clone(&store),
             inbox: Arc::clone(&inbox),
             status: Arc::clone(&status),
-            visible_phy_offset,
+            client_visible_phy_offset: visible_phy_offset,
             peers: Arc::clone(&peers),
             configured_peers: config.peers.clone(),
             transport,
             id: config.self_id,
             member,
             watchdog: Arc::clone(&watchdog),
-            capacity: CommitLogHealthMonitor::new(&broker.node.settings, Instant::now()),
+            commit_log_health: CommitLogHealthMonitor::new(&broker.node.settings, Instant::now()),
             ineligibility: None,
-            leader_term: None,
+            leader_term_and_is_master: None,
             active_peers: BTreeSet::new(),
-            register_at: None,
-            base_index: 0,
+            namesrv_registration_due_at: None,
+            log_base_index: 0,
             first_retained_index: 0,
             is_status_stale: true,
         };
@@ -385,15 +385,15 @@ impl DLedgerHandle {
 
     /// Asks for a transfer of the leadership, to the member with the most complete log if `to` is
     /// `None`.
-    pub fn transfer(&self, to: Option<u64>) -> Result<(), RaftRequestError> {
+    pub fn transfer(&self, to: Option<u64>) -> Result<(), RaftAdminRequestError> {
         self.ask(|response| RaftDriverEvent::Transfer(to, response))
-            .unwrap_or(Err(RaftRequestError::Busy))
+            .unwrap_or(Err(RaftAdminRequestError::Busy))
     }
 
     /// Asks for one membership change.
-    pub fn change(&self, change: RaftMembershipChange) -> Result<(), RaftRequestError> {
+    pub fn change(&self, change: RaftMembershipChange) -> Result<(), RaftAdminRequestError> {
         self.ask(|response| RaftDriverEvent::Change(change, response))
-            .unwrap_or(Err(RaftRequestError::Busy))
+            .unwrap_or(Err(RaftAdminRequestError::Busy))
     }
 
     /// The state of the member, as last published by its thread.
@@ -437,9 +437,14 @@ impl DLedgerHandle {
         for &id in ids {
             let seen = status.peers.iter().find(|m| m.id == id);
             let (matched, active, sure, may_lead) = match seen {
-                Some(m) => (m.matched, m.active, m.recovered, m.may_lead),
+                Some(m) => (
+                    m.match_index,
+                    m.is_recently_active,
+                    m.may_vote_and_ack,
+                    m.may_lead,
+                ),
                 None if id == status.id => {
-                    let sure = status.recovery_state == RaftMemberRecoveryState::Recovered;
+                    let sure = status.data_loss_state == RaftMemberDataLossState::Recovered;
                     (
                         status.persisted_index,
                         true,
@@ -471,27 +476,29 @@ impl DLedgerHandle {
     }
 
     /// Why this member is not ready: its group has no leader, or the member has not caught up.
-    pub fn ready(&self) -> Result<(), DLedgerNotReady> {
+    pub fn ready(&self) -> Result<(), DLedgerNotReadyReason> {
         if let Some(reason) = &*self.failure.lock() {
-            return Err(DLedgerNotReady::Failed(reason.clone()));
+            return Err(DLedgerNotReadyReason::Failed(reason.clone()));
         }
         if self.watchdog.is_stalled() {
-            return Err(DLedgerNotReady::ThreadStalled);
+            return Err(DLedgerNotReadyReason::ThreadStalled);
         }
         match self.status() {
-            None => Err(DLedgerNotReady::Starting),
+            None => Err(DLedgerNotReadyReason::Starting),
             Some(RaftStatus {
                 ineligibility: Some(LeaderIneligibility::Stalled),
                 ..
-            }) => Err(DLedgerNotReady::DiskStalled),
-            Some(s) => match (s.role.role, s.recovery_state) {
-                (RaftRole::Seeking | RaftRole::Elected, _) => Err(DLedgerNotReady::NoLeader {
-                    voters: s.membership.voters.len(),
-                    mismatch: self.peers.config_mismatch(),
-                }),
-                (RaftRole::Removed, _) => Err(DLedgerNotReady::Removed),
-                (_, RaftMemberRecoveryState::Recovered) => Ok(()),
-                (..) => Err(DLedgerNotReady::CatchingUp),
+            }) => Err(DLedgerNotReadyReason::DiskStalled),
+            Some(s) => match (s.role.role, s.data_loss_state) {
+                (RaftRole::Seeking | RaftRole::Elected, _) => {
+                    Err(DLedgerNotReadyReason::NoLeader {
+                        voters: s.membership.voters.len(),
+                        mismatch: self.peers.config_mismatch(),
+                    })
+                }
+                (RaftRole::Removed, _) => Err(DLedgerNotReadyReason::Removed),
+                (_, RaftMemberDataLossState::Recovered) => Ok(()),
+                (..) => Err(DLedgerNotReadyReason::CatchingUp),
             },
         }
     }
@@ -525,7 +532,7 @@ impl DLedgerHandle {
         }
         for member in self.status()?.peers {
             if member.voter
-                && member.active
+                && member.is_recently_active
                 && member.may_lead
                 && let Some(address) = self.peers.address(member.id)
                 && crate::replication::ha::peer::is_registered(broker, &address).await
@@ -546,7 +553,8 @@ impl DLedgerHandle {
         let began = Instant::now();
         while let Some(status) = self.status().filter(|s| leads(s) && !alone(s)) {
             let mut others = status.peers.iter();
-            let has_successor = others.any(|m| m.voter && m.active && m.recovered && m.may_lead);
+            let has_successor =
+                others.any(|m| m.voter && m.is_recently_active && m.may_vote_and_ack && m.may_lead);
             let waited = began.elapsed();
             if waited >= limit || !has_successor && waited >= SUCCESSOR_TIMEOUT {
                 tracing::warn!("the leadership could not be transferred");
@@ -575,9 +583,9 @@ fn restored_state(store: &MessageStore, conf: &Membership) -> Option<HardState> 
         term: last.term,
         vote: 0,
         commit: last.index,
-        recovery_state: RaftMemberRecoveryState::Empty,
-        session: 0,
-        memberships: vec![(0, conf.clone())],
+        data_loss_state: RaftMemberDataLossState::Empty,
+        incarnation: 0,
+        memberships_by_start_index: vec![(0, conf.clone())],
     })
 }
 
@@ -605,7 +613,7 @@ struct RaftDriver {
     inbox: Arc<RaftDriverInbox>,
     status: Arc<Mutex<Option<RaftStatus>>>,
     /// The position up to which clients see the log.
-    visible_phy_offset: Arc<AtomicU64>,
+    client_visible_phy_offset: Arc<AtomicU64>,
     peers: Arc<RaftPeerIdentities>,
     /// `dLegerPeers`: addresses of members whose address is not in the log.
     configured_peers: BTreeMap<u64, String>,
@@ -613,15 +621,15 @@ struct RaftDriver {
     id: u64,
     member: RaftMember<RaftCommitLog, RaftStateFile>,
     watchdog: Arc<RaftDriverWatchdog>,
-    capacity: CommitLogHealthMonitor,
+    commit_log_health: CommitLogHealthMonitor,
     /// Why this member must not lead, as last logged.
     ineligibility: Option<LeaderIneligibility>,
     /// The term in which this member leads, and whether the broker has become master for it.
-    leader_term: Option<(u64, bool)>,
+    leader_term_and_is_master: Option<(u64, bool)>,
     /// Members from which this leader got a message recently.
     active_peers: BTreeSet<u64>,
-    register_at: Option<Instant>,
-    base_index: u64,
+    namesrv_registration_due_at: Option<Instant>,
+    log_base_index: u64,
     /// The first entry that retention must keep, as last reported to the store.
     first_retained_index: u64,
     /// Role or membership have changed since the last published status.
@@ -638,7 +646,7 @@ impl RaftDriver {
             let events = self.inbox.take(next);
             for event in events {
                 match event {
-                    RaftDriverEvent::Message(m) => self.member.step(m.message, &m.frames)?,
+                    RaftDriverEvent::Message(m) => self.member.step(m.message, &m.entry_bytes)?,
                     RaftDriverEvent::Lost(id) => self.member.peer_lost(id),
                     RaftDriverEvent::TransportFailed => {
                         let why = "the connections to the other members panicked; see the log";
@@ -647,7 +655,7 @@ impl RaftDriver {
                     RaftDriverEvent::Retire => self.member.retire()?,
                     RaftDriverEvent::Transfer(to, response) => {
                         let to = to.or_else(|| self.member.successor());
-                        let done = to.map_or(Err(RaftRequestError::NotLeader), |to| {
+                        let done = to.map_or(Err(RaftAdminRequestError::NotLeader), |to| {
                             self.member.transfer(to)
                         });
                         let _ = response.send(done);
@@ -680,7 +688,7 @@ impl RaftDriver {
             }
             if ticks > 0 || changed {
                 let status = self.member.status();
-                if self.leader_term.is_some() && ticks > 0 {
+                if self.leader_term_and_is_master.is_some() && ticks > 0 {
                     self.promote(&status)?;
                     self.reregister(&status);
                 }
@@ -698,7 +706,8 @@ impl RaftDriver {
             }
             self.member.persisted()?;
             let out = self.member.take_output();
-            let again = !out.messages.is_empty() || out.commit.is_some() || out.role.is_some();
+            let again =
+                !out.messages.is_empty() || out.new_commit.is_some() || out.new_role.is_some();
             self.act(out)?;
             if !again {
                 return Ok(());
@@ -706,36 +715,36 @@ impl RaftDriver {
         }
     }
 
-    fn act(&mut self, out: RaftOutput) -> Result<(), RaftMemberError> {
+    fn act(&mut self, out: RaftPendingActions) -> Result<(), RaftMemberError> {
         if out.truncated_phy_offset.is_some() {
             self.mark_pending_unknown();
         }
-        self.is_status_stale |= out.role.is_some() || out.membership.is_some();
-        if let Some(role) = out.role {
+        self.is_status_stale |= out.new_role.is_some() || out.new_membership.is_some();
+        if let Some(role) = out.new_role {
             match role.role {
                 RaftRole::Leading => {
-                    if self.leader_term.map(|(term, _)| term) != Some(role.term) {
-                        self.leader_term = Some((role.term, false));
+                    if self.leader_term_and_is_master.map(|(term, _)| term) != Some(role.term) {
+                        self.leader_term_and_is_master = Some((role.term, false));
                     }
                 }
                 _ => self.follow(role.role, role.term, role.leader)?,
             }
             tracing::info!(role = ?role.role, term = role.term, leader = ?role.leader, "the group");
         }
-        if out.is_log_reset
+        if out.was_log_reset
             && let Some(broker) = self.broker.upgrade()
         {
             broker.metadata_sync.set_filling(true);
         }
-        if let Some(position) = out.commit.map(|commit| commit.end_phy_offset)
+        if let Some(position) = out.new_commit.map(|commit| commit.end_phy_offset)
             && position
                 > self
-                    .visible_phy_offset
+                    .client_visible_phy_offset
                     .fetch_max(position, Ordering::AcqRel)
         {
             self.store.advance_confirm(position);
         }
-        if let Some(conf) = out.membership {
+        if let Some(conf) = out.new_membership {
             self.connect(&conf);
         }
         self.become_master();
@@ -780,7 +789,7 @@ impl RaftDriver {
     /// Answers the sends that are not committed with "outcome unknown".
     fn mark_pending_unknown(&self) {
         if let Some(broker) = self.broker.upgrade() {
-            broker.mark_unknown_behind(self.visible_phy_offset.load(Ordering::Acquire));
+            broker.mark_unknown_behind(self.client_visible_phy_offset.load(Ordering::Acquire));
         }
     }
 
@@ -790,7 +799,7 @@ impl RaftDriver {
         term: u64,
         leader: Option<u64>,
     ) -> Result<(), RaftMemberError> {
-        if self.leader_term.take().is_some() {
+        if self.leader_term_and_is_master.take().is_some() {
             self.step_down(match role {
                 RaftRole::Removed => RoleAfterStepDown::Undecided,
                 _ => RoleAfterStepDown::Slave(self.broker_id()),
@@ -830,7 +839,7 @@ impl RaftDriver {
         self.store.close_gate();
         if let Some(broker) = self.broker.upgrade() {
             Leadership::of(&broker)
-                .step_down(next, self.visible_phy_offset.load(Ordering::Acquire));
+                .step_down(next, self.client_visible_phy_offset.load(Ordering::Acquire));
         }
     }
 
@@ -839,7 +848,7 @@ impl RaftDriver {
         if !std::mem::take(&mut *self.watchdog.deposed()) {
             return Ok(());
         }
-        if let Some((_, is_published)) = &mut self.leader_term {
+        if let Some((_, is_published)) = &mut self.leader_term_and_is_master {
             *is_published = false;
             // It opens again when all that was appended is committed, and so part of the state.
             self.store.close_gate();
@@ -852,7 +861,7 @@ impl RaftDriver {
 
     fn look_at_disk(&mut self) {
         let room = self
-            .capacity
+            .commit_log_health
             .accepts_appends(CommitLogHealthSample::of(&self.store), Instant::now());
         self.member.set_has_space(room);
         let ineligibility = self.member.ineligibility();
@@ -869,7 +878,7 @@ impl RaftDriver {
     /// Makes the broker the master of its group when all messages of earlier leaders are in their
     /// queues.
     fn become_master(&mut self) {
-        let Some((term, is_published)) = self.leader_term else {
+        let Some((term, is_published)) = self.leader_term_and_is_master else {
             return;
         };
         if !self.store.gate_is_open() && self.store.open_gate(term).is_err() {
@@ -882,7 +891,7 @@ impl RaftDriver {
         let Some(broker) = self.broker.upgrade() else {
             return;
         };
-        self.leader_term = Some((term, true));
+        self.leader_term_and_is_master = Some((term, true));
         let leadership = Leadership::of(&broker);
         leadership.lead(leadership.prepare(), term);
     }
@@ -916,8 +925,8 @@ impl RaftDriver {
             }
         }
         let base = self.store.compacted_entry().index;
-        if base != self.base_index {
-            self.base_index = base;
+        if base != self.log_base_index {
+            self.log_base_index = base;
             self.member.compacted()?;
         }
         Ok(())
@@ -944,15 +953,18 @@ impl RaftDriver {
         let active: BTreeSet<u64> = status
             .peers
             .iter()
-            .filter(|m| m.active)
+            .filter(|m| m.is_recently_active)
             .map(|m| m.id)
             .collect();
         let now = Instant::now();
         if !active.is_subset(&self.active_peers) {
-            self.register_at = Some(now + REGISTER_AFTER);
+            self.namesrv_registration_due_at = Some(now + REGISTER_AFTER);
         }
         self.active_peers = active;
-        if self.register_at.take_if(|at| *at <= now).is_some()
+        if self
+            .namesrv_registration_due_at
+            .take_if(|at| *at <= now)
+            .is_some()
             && let Some(broker) = self.broker.upgrade()
         {
             broker.node.registrar.register_all();
@@ -961,7 +973,7 @@ impl RaftDriver {
 
     /// The member cannot continue: its broker still serves pulls, but accepts no sends.
     fn resign(&mut self) {
-        self.leader_term = None;
+        self.leader_term_and_is_master = None;
         self.step_down(RoleAfterStepDown::Undecided);
     }
 }

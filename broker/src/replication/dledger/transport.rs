@@ -30,7 +30,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::handshake::{self, HandshakeError, RaftChannelKind};
+use super::handshake::{self, RaftChannelKind, RaftPeerHandshakeError};
 pub use super::handshake::{RaftPeerIdentity, SegmentSizeMismatch};
 
 /// Limit for opening a connection; then it is tried again.
@@ -74,7 +74,7 @@ const ENVELOPE: usize = 512;
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Gets messages and events on the transport's thread, so its methods must not wait.
-pub trait RaftTransportHandler: Send + Sync + 'static {
+pub trait RaftTransportEventHandler: Send + Sync + 'static {
     /// A message arrived. It counts against its sender's limit until it is dropped.
     fn on_message(&self, delivery: InboundRaftMessage);
     /// A connection to or from a member was lost, and there is no newer one.
@@ -90,14 +90,14 @@ pub struct InboundRaftMessage {
     /// The message.
     pub message: RaftPeerMessage,
     /// The frames of its entries, one after the other.
-    pub frames: Vec<u8>,
+    pub entry_bytes: Vec<u8>,
     _budget_permit: OwnedSemaphorePermit,
 }
 
 /// Messages that wait to be sent on one connection.
 struct RaftPeerOutbox {
     max_bytes: usize,
-    queue: Mutex<(VecDeque<Vec<u8>>, usize)>,
+    messages_and_total_bytes: Mutex<(VecDeque<Vec<u8>>, usize)>,
     not_empty: Notify,
 }
 
@@ -108,18 +108,18 @@ impl RaftPeerOutbox {
                 RaftChannelKind::Words => CONTROL_OUTBOX_BYTES,
                 RaftChannelKind::Entries => ENTRY_OUTBOX_BYTES,
             },
-            queue: Mutex::default(),
+            messages_and_total_bytes: Mutex::default(),
             not_empty: Notify::new(),
         }
     }
 
     fn is_full(&self, more: usize) -> bool {
-        let queue = self.queue.lock();
+        let queue = self.messages_and_total_bytes.lock();
         queue.1 + more > self.max_bytes && !queue.0.is_empty()
     }
 
     fn push(&self, bytes: Vec<u8>) {
-        let mut queue = self.queue.lock();
+        let mut queue = self.messages_and_total_bytes.lock();
         queue.1 += bytes.len();
         queue.0.push_back(bytes);
         drop(queue);
@@ -128,7 +128,7 @@ impl RaftPeerOutbox {
 
     /// Takes what is sent with one write: one message, or several small ones.
     fn pop(&self) -> Option<Vec<u8>> {
-        let mut queue = self.queue.lock();
+        let mut queue = self.messages_and_total_bytes.lock();
         let mut bytes = queue.0.pop_front()?;
         while let Some(next) = queue.0.front()
             && bytes.len() + next.len() <= WRITE_BYTES
@@ -141,16 +141,16 @@ impl RaftPeerOutbox {
 
     /// Notes that this many bytes were sent or dropped.
     fn sent(&self, bytes: usize) {
-        let mut queue = self.queue.lock();
+        let mut queue = self.messages_and_total_bytes.lock();
         queue.1 = queue.1.saturating_sub(bytes);
     }
 
     fn clear(&self) {
-        *self.queue.lock() = (VecDeque::new(), 0);
+        *self.messages_and_total_bytes.lock() = (VecDeque::new(), 0);
     }
 }
 
-struct OutboundRaftPeer {
+struct OutboundRaftPeerChannels {
     address: String,
     outboxes: [Arc<RaftPeerOutbox>; RaftChannelKind::ALL.len()],
     stop: CancellationToken,
@@ -158,12 +158,12 @@ struct OutboundRaftPeer {
 
 /// The connections between this member and the others.
 pub struct RaftPeerTransport {
-    handle: runtime::task::Handle,
+    runtime: runtime::task::Handle,
     identity: RaftPeerIdentity,
     resolver: HostResolver,
     tls: Arc<TlsContext>,
-    handler: Arc<dyn RaftTransportHandler>,
-    peers: Mutex<BTreeMap<u64, OutboundRaftPeer>>,
+    handler: Arc<dyn RaftTransportEventHandler>,
+    peers: Mutex<BTreeMap<u64, OutboundRaftPeerChannels>>,
     inbound: Arc<Mutex<InboundRaftConnections>>,
     stop: CancellationToken,
     thread: Mutex<Option<runtime::thread::JoinHandle>>,
@@ -173,8 +173,8 @@ impl RaftPeerTransport {
     /// Starts to listen.
     pub fn start(
         identity: RaftPeerIdentity,
-        listener: runtime::net::BoundListener,
-        receiver: Arc<dyn RaftTransportHandler>,
+        listener: runtime::net::UnregisteredTcpListener,
+        receiver: Arc<dyn RaftTransportEventHandler>,
         tls: Arc<TlsContext>,
     ) -> io::Result<Self> {
         let runtime = runtime::task::current_thread_runtime()?;
@@ -201,7 +201,7 @@ impl RaftPeerTransport {
             }
         })?;
         Ok(Self {
-            handle,
+            runtime: handle,
             identity,
             resolver: HostResolver::from_env(),
             tls,
@@ -241,19 +241,19 @@ impl RaftPeerTransport {
                     channel,
                 );
                 let stop = stop.clone();
-                let task = self.handle.spawn(async move {
+                let task = self.runtime.spawn(async move {
                     tokio::select! {
                         () = stop.cancelled() => {}
                         () = calling => {}
                     }
                 });
                 let handler = Arc::clone(&self.handler);
-                self.handle.spawn(report_panic(task, handler));
+                self.runtime.spawn(report_panic(task, handler));
                 outbox
             });
             peers.insert(
                 id,
-                OutboundRaftPeer {
+                OutboundRaftPeerChannels {
                     address: address.clone(),
                     outboxes,
                     stop,
@@ -311,7 +311,7 @@ async fn connect_loop(
     greeting: Vec<u8>,
     (resolver, tls): (HostResolver, Arc<TlsContext>),
     outbox: Arc<RaftPeerOutbox>,
-    receiver: Arc<dyn RaftTransportHandler>,
+    receiver: Arc<dyn RaftTransportEventHandler>,
     channel: RaftChannelKind,
 ) {
     let (mut log_throttle, mut tried) = (LogThrottle::default(), Instant::now());
@@ -429,7 +429,7 @@ async fn send_loop(stream: &mut MaybeTlsStream, outbox: &RaftPeerOutbox) {
 
 /// A connection that another program opened. A later one has a higher number.
 struct InboundRaftConnection {
-    serial: u64,
+    accept_sequence: u64,
     stop: CancellationToken,
 }
 
@@ -437,7 +437,7 @@ struct InboundRaftConnection {
 /// programs.
 #[derive(Default)]
 struct InboundRaftConnections {
-    last_serial: u64,
+    last_accept_sequence: u64,
     peer_ids: BTreeSet<u64>,
     /// Connections without a greeting, oldest first.
     awaiting_handshake: VecDeque<InboundRaftConnection>,
@@ -460,18 +460,21 @@ impl InboundRaftConnections {
     }
 
     fn came(&mut self, stop: &CancellationToken) -> InboundRaftConnection {
-        self.last_serial += 1;
+        self.last_accept_sequence += 1;
         if self.awaiting_handshake.len() >= MAX_PENDING_HANDSHAKES
             && let Some(oldest) = self.awaiting_handshake.pop_front()
         {
             oldest.stop.cancel();
         }
-        let (serial, stop) = (self.last_serial, stop.child_token());
+        let (serial, stop) = (self.last_accept_sequence, stop.child_token());
         self.awaiting_handshake.push_back(InboundRaftConnection {
-            serial,
+            accept_sequence: serial,
             stop: stop.clone(),
         });
-        InboundRaftConnection { serial, stop }
+        InboundRaftConnection {
+            accept_sequence: serial,
+            stop,
+        }
     }
 
     /// Registers a connection after its greeting and returns the limit for its messages. `None` if
@@ -485,13 +488,13 @@ impl InboundRaftConnections {
         let at = self
             .awaiting_handshake
             .iter()
-            .position(|c| c.serial == number)?;
+            .position(|c| c.accept_sequence == number)?;
         let caller = self.awaiting_handshake.remove(at)?;
         let key = (id, channel);
         if self
             .established
             .get(&key)
-            .is_some_and(|c| c.serial > number)
+            .is_some_and(|c| c.accept_sequence > number)
         {
             return None;
         }
@@ -507,7 +510,7 @@ impl InboundRaftConnections {
                 .filter(|((id, _), _)| !self.peer_ids.contains(id));
             let oldest = strangers
                 .clone()
-                .min_by_key(|(_, c)| c.serial)
+                .min_by_key(|(_, c)| c.accept_sequence)
                 .map(|(key, _)| *key);
             if strangers.count() >= MAX_UNKNOWN_PEERS
                 && let Some(oldest) = oldest.and_then(|key| self.established.remove(&key))
@@ -526,8 +529,12 @@ impl InboundRaftConnections {
 
     /// Removes a connection. Returns the member if this was its newest connection.
     fn remove(&mut self, number: u64) -> Option<u64> {
-        self.awaiting_handshake.retain(|c| c.serial != number);
-        let (&key, _) = self.established.iter().find(|(_, c)| c.serial == number)?;
+        self.awaiting_handshake
+            .retain(|c| c.accept_sequence != number);
+        let (&key, _) = self
+            .established
+            .iter()
+            .find(|(_, c)| c.accept_sequence == number)?;
         self.established.remove(&key);
         Some(key.0)
     }
@@ -562,7 +569,7 @@ impl WarningThrottle {
 /// What every accepted connection needs.
 struct RaftConnectionAcceptor {
     identity: RaftPeerIdentity,
-    handler: Arc<dyn RaftTransportHandler>,
+    handler: Arc<dyn RaftTransportEventHandler>,
     inbound: Arc<Mutex<InboundRaftConnections>>,
     warning_throttle: WarningThrottle,
     tls: Arc<TlsContext>,
@@ -604,9 +611,9 @@ async fn accept(
         let task = runtime::task::spawn(async move {
             let ended = tokio::select! {
                 () = caller.stop.cancelled() => Ok(()),
-                ended = listen(stream, &acceptor, caller.serial) => ended,
+                ended = listen(stream, &acceptor, caller.accept_sequence) => ended,
             };
-            let lost = acceptor.inbound.lock().remove(caller.serial);
+            let lost = acceptor.inbound.lock().remove(caller.accept_sequence);
             match ended {
                 Ok(()) => {}
                 Err(RaftPeerDisconnectReason::Broken(error)) => {
@@ -622,7 +629,7 @@ async fn accept(
     }
 }
 
-async fn report_panic(task: JoinHandle<()>, handler: Arc<dyn RaftTransportHandler>) {
+async fn report_panic(task: JoinHandle<()>, handler: Arc<dyn RaftTransportEventHandler>) {
     if task.await.is_err_and(|error| error.is_panic()) {
         handler.on_failure();
     }
@@ -634,7 +641,7 @@ enum RaftPeerDisconnectReason {
     #[error(transparent)]
     Broken(#[from] io::Error),
     #[error(transparent)]
-    Handshake(#[from] HandshakeError),
+    Handshake(#[from] RaftPeerHandshakeError),
     #[error("the member with the id {0} sent an invalid message")]
     InvalidMessage(u64),
 }
@@ -647,7 +654,7 @@ async fn greeting(
     let length = handshake::length(head)?;
     let mut facts = vec![0; length];
     stream.read_exact(&mut facts).await?;
-    Ok(handshake::decode(&facts).ok_or(HandshakeError::Incomplete)?)
+    Ok(handshake::decode(&facts).ok_or(RaftPeerHandshakeError::Incomplete)?)
 }
 
 async fn listen(
@@ -665,18 +672,18 @@ async fn listen(
     };
     let (mut stream, (caller, channel)) = timeout(HANDSHAKE_TIMEOUT, greeted)
         .await
-        .map_err(|_| HandshakeError::Timeout)??;
+        .map_err(|_| RaftPeerHandshakeError::Timeout)??;
     if caller.dledger_group != acceptor.identity.dledger_group {
-        return Err(HandshakeError::WrongGroup(caller.dledger_group).into());
+        return Err(RaftPeerHandshakeError::WrongGroup(caller.dledger_group).into());
     }
     if caller.id == acceptor.identity.id {
         let address = caller.address;
-        return Err(HandshakeError::DuplicateId { address }.into());
+        return Err(RaftPeerHandshakeError::DuplicateId { address }.into());
     }
     acceptor
         .handler
         .on_handshake(&caller)
-        .map_err(HandshakeError::SegmentSize)?;
+        .map_err(RaftPeerHandshakeError::SegmentSize)?;
     let room = acceptor
         .inbound
         .lock()
@@ -710,7 +717,7 @@ async fn messages(
     id: u64,
     channel: RaftChannelKind,
     room: &RaftPeerReceiveBudget,
-    receiver: &dyn RaftTransportHandler,
+    receiver: &dyn RaftTransportEventHandler,
 ) -> Result<(), RaftPeerDisconnectReason> {
     let invalid = || RaftPeerDisconnectReason::InvalidMessage(id);
     let most = match channel {
@@ -737,7 +744,7 @@ async fn messages(
         let frames = bytes(stream, frames as usize).await?;
         receiver.on_message(InboundRaftMessage {
             message,
-            frames,
+            entry_bytes: frames,
             _budget_permit: room,
         });
     }
@@ -775,7 +782,7 @@ mod tests {
         refused: Option<u64>,
     }
 
-    impl RaftTransportHandler for RecordingHandler {
+    impl RaftTransportEventHandler for RecordingHandler {
         fn on_message(&self, delivery: InboundRaftMessage) {
             let m = &delivery.message;
             let _ = self.events.send(RecordedEvent::Message(m.from, m.kind));
@@ -793,8 +800,8 @@ mod tests {
             if self.refused == Some(caller.id) {
                 return Err(SegmentSizeMismatch {
                     peer_id: caller.id,
-                    remote: 1,
-                    local: 2,
+                    peer_segment_bytes: 1,
+                    own_segment_bytes: 2,
                 });
             }
             let _ = self.events.send(RecordedEvent::Greeted(caller.id));
@@ -830,7 +837,8 @@ mod tests {
     }
 
     fn member(id: u64, never_done_with: Option<u64>, refused: Option<u64>) -> TestPeer {
-        let listener = runtime::net::BoundListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let listener =
+            runtime::net::UnregisteredTcpListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let port = listener.local_addr().unwrap().to_string();
         let (sender, events) = mpsc::channel();
         let handler = Arc::new(RecordingHandler {
@@ -839,7 +847,7 @@ mod tests {
             kept: Mutex::default(),
             refused,
         });
-        let receiver: Arc<dyn RaftTransportHandler> = Arc::<RecordingHandler>::clone(&handler);
+        let receiver: Arc<dyn RaftTransportEventHandler> = Arc::<RecordingHandler>::clone(&handler);
         let transport =
             RaftPeerTransport::start(identity(id), listener, receiver, TlsContext::disabled())
                 .unwrap();
@@ -888,7 +896,7 @@ mod tests {
             index: 1,
             term: 1,
             phy_offset: 0,
-            len: bytes,
+            frame_len: bytes,
             kind: RaftEntryKind::Records,
         });
         m
@@ -947,7 +955,10 @@ mod tests {
             let events = one.handler.kept.lock().len();
             (
                 events,
-                two.transport.peers.lock()[&1].outboxes[1].queue.lock().1,
+                two.transport.peers.lock()[&1].outboxes[1]
+                    .messages_and_total_bytes
+                    .lock()
+                    .1,
             )
         };
         let until = Instant::now() + LIMIT;
@@ -964,7 +975,13 @@ mod tests {
         // Messages of the first member, entries too, still reach the others.
         reaches(&one, &entries(1, 3, 100), &three);
         reaches(&one, &word(1, 2), &two);
-        let kept: usize = one.handler.kept.lock().iter().map(|d| d.frames.len()).sum();
+        let kept: usize = one
+            .handler
+            .kept
+            .lock()
+            .iter()
+            .map(|d| d.entry_bytes.len())
+            .sum();
         assert!(kept <= ENTRY_RECEIVE_BYTES, "{kept}");
         // Messages arrive again once there is room.
         while one.events.try_recv().is_ok() {}

@@ -22,11 +22,13 @@ use store::{LastShutdown, MessageStore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::divergence::{self, CommitLogComparison, RemoteCommitLog, SlaveLogDivergence, is_empty};
+use super::divergence::{
+    self, CommitLogComparison, PeerCommitLogChecksumClient, SlaveLogDivergence, is_empty,
+};
 use super::error::ReplicationError;
-use super::peer::{self, HaPeerInfo};
-use super::protocol::HaStreamStart;
-use super::{HaContext, InSyncPolicy, TICK, metadata_sync, slave};
+use super::peer::{self, PeerBrokerReplicationInfo};
+use super::protocol::HaStreamStartPosition;
+use super::{HaContext, InSyncReplicaPolicy, TICK, metadata_sync, slave};
 
 /// Content of the file `unsettled` if the volume was empty.
 const VOLUME_LOST: &[u8] = b"volume lost";
@@ -114,8 +116,8 @@ struct SlaveLogProbeResults {
     /// Their progress would skip these.
     diverged_slaves: Vec<String>,
     /// Our own slave with the longest log: its main address and its response.
-    longest_log_slave: Option<(String, HaPeerInfo)>,
-    has_failed_comparison: bool,
+    longest_log_slave: Option<(String, PeerBrokerReplicationInfo)>,
+    has_log_comparison_error: bool,
     last_error: Option<ReplicationError>,
 }
 
@@ -138,7 +140,7 @@ fn may_serve(round: &SlaveLogProbeResults, lost: bool, may_be_new: bool, sync: b
 /// Makes this broker master at its start, and again after it was frozen.
 pub(super) async fn run(node: &HaContext) {
     let broker = &node.broker;
-    let config = &broker.node.settings.raw;
+    let config = &broker.node.settings.raw_config;
     let role = ReplicaRoleState::configured(config);
     if broker.node.role.current().role != ReplicaRole::Undecided || !is_needed(config, &role) {
         return;
@@ -167,7 +169,7 @@ fn lease(config: &BrokerConfig) -> Option<Duration> {
 /// may be missing.
 pub(super) async fn become_master(node: &HaContext, is_sync: bool, lost: bool) {
     let broker = &node.broker;
-    let config = &broker.node.settings.raw;
+    let config = &broker.node.settings.raw_config;
     let empty = is_empty(&broker.store);
     // Whether the metadata of a slave was copied back.
     let mut tables = false;
@@ -199,7 +201,7 @@ pub(super) async fn become_master(node: &HaContext, is_sync: bool, lost: bool) {
         // A slave that does not answer yet may have more messages than the others.
         let expected = round.registered_slaves.max(total_replicas - 1);
         let lacks_answers = is_sync && lost && round.responding_slaves < expected;
-        if (lacks_answers || round.has_failed_comparison) && begun.elapsed() < patience {
+        if (lacks_answers || round.has_log_comparison_error) && begun.elapsed() < patience {
             settled = false;
         }
         if let Some((address, info)) = &round.longest_log_slave
@@ -279,7 +281,7 @@ pub(super) async fn become_master(node: &HaContext, is_sync: bool, lost: bool) {
         for slave in &rocketcluster_slaves {
             peer::request_follow(&node.client, broker, slave).await;
         }
-        let max_gap = InSyncPolicy::new(&broker.node.config()).max_gap_bytes;
+        let max_gap = InSyncReplicaPolicy::new(&broker.node.config()).max_gap_bytes;
         let begun = Instant::now();
         while begun.elapsed() < SHORT_TIMEOUT
             && !broker
@@ -374,7 +376,7 @@ async fn poll_slaves(node: &HaContext) -> SlaveLogProbeResults {
                 tracing::warn!(address, %error, "cannot compare the log with that of a slave");
                 round.rocketcluster_slaves.push(address.clone());
                 round.diverged_slaves.push(address);
-                round.has_failed_comparison = true;
+                round.has_log_comparison_error = true;
                 round.last_error = Some(error);
             }
             Err(error) => {
@@ -391,14 +393,14 @@ async fn poll_slaves(node: &HaContext) -> SlaveLogProbeResults {
 pub(super) async fn prepare_recovery(
     node: &HaContext,
     address: &str,
-    info: &HaPeerInfo,
+    info: &PeerBrokerReplicationInfo,
 ) -> Result<bool, ReplicationError> {
     let store = &node.broker.store;
     slave::check_segment_size(store, address, info.segment_size)?;
     if is_empty(store) {
         slave::begin_at(store, info.min_phy_offset).await?;
     } else {
-        let other = RemoteCommitLog {
+        let other = PeerCommitLogChecksumClient {
             client: &node.client,
             address,
         };
@@ -421,7 +423,7 @@ pub(super) async fn prepare_recovery(
 async fn recover_log_tail(
     node: &HaContext,
     address: &str,
-    info: &HaPeerInfo,
+    info: &PeerBrokerReplicationInfo,
 ) -> Result<u64, ReplicationError> {
     let store = &node.broker.store;
     if !prepare_recovery(node, address, info).await? {
@@ -438,7 +440,7 @@ async fn recover_log_tail(
     let copied = slave::copy(
         node,
         &mut stream,
-        HaStreamStart::Exactly(from),
+        HaStreamStartPosition::Exactly(from),
         Some(info.confirm_offset),
     )
     .await;

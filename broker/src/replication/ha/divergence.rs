@@ -13,7 +13,7 @@ use runtime::task::spawn_blocking;
 use store::MessageStore;
 
 use super::error::ReplicationError;
-use super::peer::{self, HaPeerInfo, MAX_RANGE_BYTES};
+use super::peer::{self, MAX_RANGE_BYTES, PeerBrokerReplicationInfo};
 
 /// Bytes that are compared: at the end of the part that both logs have, and at the beginning of
 /// each file.
@@ -32,7 +32,7 @@ pub(super) enum CommitLogComparison {
 }
 
 /// The other broker, which is asked for checksums of its log.
-pub(super) struct RemoteCommitLog<'a> {
+pub(super) struct PeerCommitLogChecksumClient<'a> {
     pub(super) client: &'a RemotingClient,
     pub(super) address: &'a str,
 }
@@ -40,8 +40,8 @@ pub(super) struct RemoteCommitLog<'a> {
 /// Compares this broker's log with the log that `info` describes.
 pub(super) async fn compare(
     store: &Arc<MessageStore>,
-    other: &RemoteCommitLog<'_>,
-    info: &HaPeerInfo,
+    other: &PeerCommitLogChecksumClient<'_>,
+    info: &PeerBrokerReplicationInfo,
 ) -> Result<CommitLogComparison, ReplicationError> {
     let low = store.min_phy_offset().max(info.min_phy_offset);
     let high = store.written_offset().min(info.written_offset);
@@ -105,8 +105,8 @@ const BLANK: u64 = 8;
 /// be copied again from there.
 pub(super) async fn missing_here(
     store: &Arc<MessageStore>,
-    other: &RemoteCommitLog<'_>,
-    info: &HaPeerInfo,
+    other: &PeerCommitLogChecksumClient<'_>,
+    info: &PeerBrokerReplicationInfo,
 ) -> Result<Option<u64>, ReplicationError> {
     let Some(from) = store.first_missing() else {
         return Ok(None);
@@ -122,7 +122,7 @@ pub(super) async fn missing_here(
 /// are equal, too.
 async fn last_same(
     store: &Arc<MessageStore>,
-    other: &RemoteCommitLog<'_>,
+    other: &PeerCommitLogChecksumClient<'_>,
     ranges: &[(u64, u64)],
 ) -> Result<Option<usize>, ReplicationError> {
     let (mut low, mut high) = (0, ranges.len());
@@ -139,7 +139,7 @@ async fn last_same(
 
 async fn same(
     store: &Arc<MessageStore>,
-    other: &RemoteCommitLog<'_>,
+    other: &PeerCommitLogChecksumClient<'_>,
     (from, to): (u64, u64),
 ) -> Result<bool, ReplicationError> {
     let theirs = peer::fetch_checksums(other.client, other.address, vec![(from, to)]).await?;
@@ -179,7 +179,7 @@ pub(super) fn is_empty(store: &MessageStore) -> bool {
 pub(super) enum SlaveLogDivergence {
     /// One of Apache's brokers, which cannot be asked for its log.
     Stock,
-    Matching(Box<HaPeerInfo>),
+    Matching(Box<PeerBrokerReplicationInfo>),
     Diverged,
     /// The slave has described its log, but the comparison has failed.
     Unknown(ReplicationError),
@@ -209,7 +209,7 @@ async fn has_diverged(
     store: &Arc<MessageStore>,
     client: &RemotingClient,
     address: &str,
-    info: &HaPeerInfo,
+    info: &PeerBrokerReplicationInfo,
 ) -> Result<bool, ReplicationError> {
     if is_empty(store) || info.is_empty() {
         return Ok(false);
@@ -222,6 +222,11 @@ async fn has_diverged(
             local,
         });
     }
-    let comparison = compare(store, &RemoteCommitLog { client, address }, info).await?;
+    let comparison = compare(
+        store,
+        &PeerCommitLogChecksumClient { client, address },
+        info,
+    )
+    .await?;
     Ok(comparison != CommitLogComparison::Same)
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use broker_core::leadership::{Leadership, RoleAfterStepDown};
 use controller::HEARTBEAT_INTERVAL;
-use controller::member::AssignedRole;
+use controller::member::AssignedReplicaRole;
 use protocol::controller::ReplicaAddresses;
 use remoting::LogThrottle;
 use runtime::task::spawn_blocking;
@@ -18,9 +18,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::error::ReplicationError;
-use super::failover::FailoverService;
-use super::peer::{self, HaPeerInfo};
-use super::protocol::{HaStreamStart, ReplicaHandshake};
+use super::failover::ControllerModeFailoverService;
+use super::peer::{self, PeerBrokerReplicationInfo};
+use super::protocol::{HaStreamStartPosition, ReplicaHandshake};
 use super::{HaContext, slave};
 
 /// Interval of the checks during a handover, and during the wait for the first slaves of an epoch.
@@ -34,28 +34,30 @@ const LAST_RETRY: Duration = Duration::from_millis(200);
 const QUIET_OUTAGE: Duration = Duration::from_secs(10);
 
 /// Carries out one assignment after the other.
-pub(super) async fn run(node: &HaContext, failover: &FailoverService) {
+pub(super) async fn run(node: &HaContext, failover: &ControllerModeFailoverService) {
     let mut changes = failover.assignment.subscribe();
     loop {
         let assignment = changes.borrow_and_update().clone();
-        let mut task = AssignedRoleTask {
-            node,
+        let mut task = ControllerAssignedRoleRunner {
+            ha_context: node,
             failover,
-            changes: &mut changes,
+            role_changes: &mut changes,
         };
         match &assignment {
-            AssignedRole::Wait => drop(task.unless_reassigned(std::future::pending::<()>()).await),
-            AssignedRole::Lead(epoch) => {
+            AssignedReplicaRole::Wait => {
+                task.unless_reassigned(std::future::pending::<()>()).await;
+            }
+            AssignedReplicaRole::Lead(epoch) => {
                 task.lead(*epoch).await;
                 task.step_down().await;
             }
-            AssignedRole::Follow(epoch, master) => drop(task.follow(*epoch, master).await),
+            AssignedReplicaRole::Follow(epoch, master) => drop(task.follow(*epoch, master).await),
         }
     }
 }
 
 /// How far an elected member has begun its epoch.
-enum BeginEpochOutcome {
+enum BeginMasterEpochOutcome {
     /// The epoch is on disk, so the member may append to it.
     Saved,
     /// Slaves may copy the log, but the epoch is not on disk and must stay without records.
@@ -65,13 +67,13 @@ enum BeginEpochOutcome {
 }
 
 /// Its functions return `None` when the assignment has changed.
-struct AssignedRoleTask<'a> {
-    node: &'a HaContext,
-    failover: &'a FailoverService,
-    changes: &'a mut watch::Receiver<AssignedRole>,
+struct ControllerAssignedRoleRunner<'a> {
+    ha_context: &'a HaContext,
+    failover: &'a ControllerModeFailoverService,
+    role_changes: &'a mut watch::Receiver<AssignedReplicaRole>,
 }
 
-impl AssignedRoleTask<'_> {
+impl ControllerAssignedRoleRunner<'_> {
     fn broker_id(&self) -> i64 {
         i64::try_from(self.failover.member().id()).unwrap_or(i64::MAX)
     }
@@ -83,7 +85,7 @@ impl AssignedRoleTask<'_> {
     async fn unless_reassigned<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
-            _ = self.changes.changed() => None,
+            _ = self.role_changes.changed() => None,
             done = work => Some(done),
         }
     }
@@ -92,18 +94,18 @@ impl AssignedRoleTask<'_> {
         &self,
         work: impl FnOnce(&MessageStore) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ReplicationError> {
-        let store = Arc::clone(&self.node.broker.store);
+        let store = Arc::clone(&self.ha_context.broker.store);
         Ok(spawn_blocking(move || work(&store)).await??)
     }
 
     /// Returns when this member is not the master of the epoch any more.
     async fn lead(&mut self, epoch: u64) -> Option<()> {
-        let (node, failover) = (self.node, self.failover);
+        let (node, failover) = (self.ha_context, self.failover);
         let broker = &node.broker;
         let wants_successor = || failover.member().successor().is_some();
         match self.begin_epoch(epoch).await {
-            Ok(BeginEpochOutcome::Saved) => {}
-            Ok(BeginEpochOutcome::Unsaved(reason)) => {
+            Ok(BeginMasterEpochOutcome::Saved) => {}
+            Ok(BeginMasterEpochOutcome::Unsaved(reason)) => {
                 tracing::warn!(epoch, %reason, "cannot begin to serve as master");
                 // If no slave connects, the resignation tells the controller that the group is
                 // stuck.
@@ -115,7 +117,7 @@ impl AssignedRoleTask<'_> {
                 }
                 return self.hand_over(epoch).await;
             }
-            Ok(BeginEpochOutcome::Reassigned) => return None,
+            Ok(BeginMasterEpochOutcome::Reassigned) => return None,
             Err(reason) => {
                 tracing::warn!(epoch, %reason, "cannot begin to serve as master");
                 // The member resigns after its timeout.
@@ -140,7 +142,7 @@ impl AssignedRoleTask<'_> {
         }
         loop {
             while !wants_successor() {
-                self.unless_reassigned(failover.report_handled.notified())
+                self.unless_reassigned(failover.heartbeat_or_report_handled.notified())
                     .await?;
             }
             // Sends go on until the slaves are close, so a slave that is stuck holds up nobody.
@@ -158,8 +160,8 @@ impl AssignedRoleTask<'_> {
     ///
     /// A member with a full disk is elected only if no other one has the whole log. So it lets
     /// slaves connect even if it fails to save the epoch.
-    async fn begin_epoch(&self, epoch: u64) -> Result<BeginEpochOutcome, ReplicationError> {
-        slave::wait_persisted(self.node).await?;
+    async fn begin_epoch(&self, epoch: u64) -> Result<BeginMasterEpochOutcome, ReplicationError> {
+        slave::wait_persisted(self.ha_context).await?;
         let log = self.with_store(|store| {
             store.hold_confirm();
             store.follow_log()?;
@@ -174,7 +176,7 @@ impl AssignedRoleTask<'_> {
         let failover = self.failover;
         if !failover.member().begin_epoch(epoch, log) {
             failover.refresh();
-            return Ok(BeginEpochOutcome::Reassigned);
+            return Ok(BeginMasterEpochOutcome::Reassigned);
         }
         let saved = failover.save().await;
         if saved.is_ok() || !self.may_lead() && failover.is_log_id_saved().await {
@@ -183,14 +185,14 @@ impl AssignedRoleTask<'_> {
         failover.refresh();
         let accepts_slaves = failover.member().leading_epoch() == Some(epoch);
         match saved {
-            Ok(()) => Ok(BeginEpochOutcome::Saved),
-            Err(error) if accepts_slaves => Ok(BeginEpochOutcome::Unsaved(error)),
+            Ok(()) => Ok(BeginMasterEpochOutcome::Saved),
+            Err(error) if accepts_slaves => Ok(BeginMasterEpochOutcome::Unsaved(error)),
             Err(error) => Err(error.into()),
         }
     }
 
     async fn serve(&self, epoch: u64) {
-        let broker = &self.node.broker;
+        let broker = &self.ha_context.broker;
         let preparing = Arc::clone(broker);
         // A panic ends the heartbeats, too, so that another member is elected.
         let prepared = spawn_blocking(move || Leadership::of(&preparing).prepare())
@@ -215,7 +217,7 @@ impl AssignedRoleTask<'_> {
     /// slave that does not get it leaves the in-sync set first, so this member may be elected
     /// again.
     async fn hand_over(&mut self, epoch: u64) -> Option<()> {
-        let (broker, failover) = (&self.node.broker, self.failover);
+        let (broker, failover) = (&self.ha_context.broker, self.failover);
         tracing::info!(
             epoch,
             successor = failover.member().successor(),
@@ -228,7 +230,7 @@ impl AssignedRoleTask<'_> {
             broker.store.close_gate();
             broker.store.drive();
             while broker.store.confirm_offset() < broker.store.appended_offset()
-                || broker.acks.waiting() > 0
+                || broker.pending_send_acks.waiting() > 0
             {
                 sleep(POLL_INTERVAL).await;
             }
@@ -247,7 +249,7 @@ impl AssignedRoleTask<'_> {
     }
 
     async fn step_down(&self) {
-        let broker = &self.node.broker;
+        let broker = &self.ha_context.broker;
         broker.store.close_gate();
         broker.store.hold_confirm();
         // A former master is a slave at once, because all that it shows is confirmed.
@@ -257,7 +259,7 @@ impl AssignedRoleTask<'_> {
 
     /// Copies the master's log, and connects again whenever that ends.
     async fn follow(&mut self, epoch: u64, master: &ReplicaAddresses) -> Option<()> {
-        let (node, failover) = (self.node, self.failover);
+        let (node, failover) = (self.ha_context, self.failover);
         let ha_client = &node.broker.ha_client;
         ha_client.set_disconnected("a new master was elected".to_owned());
         let (mut retry, mut since) = (FIRST_RETRY, Instant::now());
@@ -300,7 +302,7 @@ impl AssignedRoleTask<'_> {
         epoch: u64,
         master: &ReplicaAddresses,
     ) -> Option<ReplicationError> {
-        let (node, failover) = (self.node, self.failover);
+        let (node, failover) = (self.ha_context, self.failover);
         let (broker, address) = (&node.broker, &master.for_brokers);
         let info = peer::fetch_elected_master_info(&node.client, address, epoch);
         let info = match self.unless_reassigned(info).await? {
@@ -311,8 +313,8 @@ impl AssignedRoleTask<'_> {
         let copy = async {
             aligned?;
             let mut stream = slave::connect(node, &master.replication, true).await?;
-            let start = HaStreamStart::Member(ReplicaHandshake {
-                epoch,
+            let start = HaStreamStartPosition::Member(ReplicaHandshake {
+                master_epoch: epoch,
                 replica_id: failover.member().id(),
                 max_phy_offset: broker.store.appended_offset(),
             });
@@ -330,12 +332,16 @@ impl AssignedRoleTask<'_> {
     }
 
     /// Makes this log a beginning of the master's, and takes its epochs.
-    async fn align(&self, address: &str, info: &HaPeerInfo) -> Result<(), ReplicationError> {
-        let (node, failover) = (self.node, self.failover);
+    async fn align(
+        &self,
+        address: &str,
+        info: &PeerBrokerReplicationInfo,
+    ) -> Result<(), ReplicationError> {
+        let (node, failover) = (self.ha_context, self.failover);
         let broker = &node.broker;
         slave::check_identity(node, address, info)?;
         (failover.member()).master_answered(info.epochs.highest(), failover.now());
-        let priority = store::DiskReservePriority::Essential;
+        let priority = store::AppendPriorityOnFullDisk::Essential;
         broker.store.check_writable(priority, || 0)?;
         slave::wait_persisted(node).await?;
         broker.store.hold_confirm();
@@ -367,7 +373,7 @@ impl AssignedRoleTask<'_> {
         }
         broker
             .ha_client
-            .update(|ha_client| ha_client.is_master_log_refused = Some(false));
+            .update(|ha_client| ha_client.is_master_log_unrelated = Some(false));
         Ok(failover.save().await?)
     }
 }

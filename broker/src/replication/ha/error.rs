@@ -14,7 +14,7 @@ use super::protocol::MalformedHaChunk;
 
 /// Why a request to another broker of the group has no usable response.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PeerRequestError {
+pub(crate) enum PeerBrokerRequestError {
     #[error(transparent)]
     Invoke(#[from] InvokeError),
     #[error("{address} answered {code} to request {request_code}: {remark}")]
@@ -36,7 +36,7 @@ pub(crate) enum PeerRequestError {
     },
 }
 
-impl PeerRequestError {
+impl PeerBrokerRequestError {
     /// Whether nothing listens at the address.
     pub(super) fn is_connection_refused(&self) -> bool {
         matches!(self, Self::Invoke(InvokeError::Connect(_, cause)) if cause.kind() == io::ErrorKind::ConnectionRefused)
@@ -70,7 +70,7 @@ pub(crate) struct BrokerGroupMismatch {
 pub(crate) enum ReplicationError {
     // The other broker.
     #[error(transparent)]
-    Request(#[from] PeerRequestError),
+    Request(#[from] PeerBrokerRequestError),
     /// Nothing listens on the main port of the elected master, so the controller need not wait.
     #[error(transparent)]
     MasterRefused(InvokeError),

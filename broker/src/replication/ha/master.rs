@@ -15,7 +15,7 @@ use std::time::Duration;
 use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
 use controller::HEARTBEAT_INTERVAL;
-use controller::in_sync::{InSyncTracker, SlaveConnectionId};
+use controller::in_sync::{SlaveConnectionId, SyncStateSetTracker};
 use memory::ConnectionTaskSet;
 use remoting::listen::canonical;
 use remoting::tls::MaybeTlsStream;
@@ -23,12 +23,12 @@ use runtime::net::{TcpListener, TcpStream};
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
-use super::failover::FailoverService;
+use super::failover::ControllerModeFailoverService;
 use super::protocol::{
-    HEADER_BYTES, HaStreamStart, ReplicaHandshake, SlaveOffsetReportReader, encode_confirm,
+    HEADER_BYTES, HaStreamStartPosition, ReplicaHandshake, SlaveOffsetReportReader, encode_confirm,
     encode_header, encode_ping,
 };
-use super::replicas::{InSyncPolicy, SlaveReplica};
+use super::replicas::{InSyncReplicaPolicy, SlaveReplica};
 use super::{HaContext, TICK};
 
 /// Limit of connections; a further one replaces the oldest that is not a slave yet, or is closed.
@@ -138,12 +138,12 @@ pub(super) async fn tick_loop(node: &HaContext) {
     let HaContext { broker, ha, .. } = node;
     let (mut from, mut since) = (broker.store.written_offset(), Instant::now());
     loop {
-        let idle = broker.acks.waiting() == 0 && broker.replicas.slaves().is_empty();
+        let idle = broker.pending_send_acks.waiting() == 0 && broker.replicas.slaves().is_empty();
         sleep(if idle { IDLE_TICK } else { TICK }).await;
         if since.elapsed() >= IDLE_TICK {
             let (end, passed) = (broker.store.written_offset(), since.elapsed().as_secs_f64());
             let growth = end.saturating_sub(from) as f64 / passed;
-            ha.log_bytes_per_second
+            ha.log_growth_bytes_per_second
                 .store(growth as u64, Ordering::Relaxed);
             (from, since) = (end, Instant::now());
         }
@@ -155,7 +155,7 @@ pub(super) async fn tick_loop(node: &HaContext) {
             Duration::from_millis(u64::try_from(broker.node.config().slave_timeout).unwrap_or(0));
         if let Some(before) = Instant::now().checked_sub(timeout) {
             broker
-                .acks
+                .pending_send_acks
                 .expire_replicated(before, broker.replicas.replicated_position());
         }
     }
@@ -165,13 +165,13 @@ pub(super) async fn tick_loop(node: &HaContext) {
 /// disconnected.
 fn release_acks(node: &HaContext) {
     let broker = &node.broker;
-    let rule = InSyncPolicy::new(&broker.node.config());
+    let rule = InSyncReplicaPolicy::new(&broker.node.config());
     if node.failover().is_none()
         && broker
             .replicas
             .evaluate(broker.store.written_offset(), &rule)
     {
-        broker.acks.release_replicated(
+        broker.pending_send_acks.release_replicated(
             &broker.store.watermarks(),
             broker.replicas.replicated_position(),
         );
@@ -192,7 +192,9 @@ async fn serve(node: &HaContext, stream: TcpStream, peer: SocketAddr) {
         node.broker.replicas.remove(&replica);
         release_acks(node);
     }
-    if let (Some(failover), Some((epoch, connection))) = (node.failover(), slave.epoch_and_slave) {
+    if let (Some(failover), Some((epoch, connection))) =
+        (node.failover(), slave.master_epoch_and_connection_id)
+    {
         failover.with_slaves(epoch, |slaves| slaves.disconnect(connection));
         failover.refresh();
     }
@@ -200,7 +202,7 @@ async fn serve(node: &HaContext, stream: TcpStream, peer: SocketAddr) {
         Ok(()) => tracing::info!(%peer, "the slave closed its connection"),
         // An election ends all connections, and the in-sync set shows what matters.
         Err(reason)
-            if slave.epoch_and_slave.is_some()
+            if slave.master_epoch_and_connection_id.is_some()
                 || matches!(reason, HaConnectionError::EpochEnded) =>
         {
             tracing::info!(%peer, %reason, "replication to the slave ended");
@@ -210,7 +212,7 @@ async fn serve(node: &HaContext, stream: TcpStream, peer: SocketAddr) {
 }
 
 /// What a step of [`step`] did.
-enum HaSocketBytesTransferred {
+enum HaSocketIoOutcome {
     Heard(usize),
     Sent(usize),
 }
@@ -220,63 +222,61 @@ async fn step(
     stream: &mut MaybeTlsStream,
     input: &mut [u8],
     unsent: &[u8],
-) -> io::Result<HaSocketBytesTransferred> {
+) -> io::Result<HaSocketIoOutcome> {
     std::future::poll_fn(|cx| {
         let mut read = ReadBuf::new(input);
         if let Poll::Ready(done) = Pin::new(&mut *stream).poll_read(cx, &mut read) {
-            return Poll::Ready(
-                done.map(|()| HaSocketBytesTransferred::Heard(read.filled().len())),
-            );
+            return Poll::Ready(done.map(|()| HaSocketIoOutcome::Heard(read.filled().len())));
         }
         if unsent.is_empty() {
             return Poll::Pending;
         }
         let sent = ready!(Pin::new(&mut *stream).poll_write(cx, unsent))?;
-        Poll::Ready(Ok(HaSocketBytesTransferred::Sent(sent)))
+        Poll::Ready(Ok(HaSocketIoOutcome::Sent(sent)))
     })
     .await
 }
 
 struct HaConnection<'a> {
-    node: &'a HaContext,
+    ha_context: &'a HaContext,
     peer: SocketAddr,
     /// Set after the slave's first report.
     replica: Option<Arc<SlaveReplica>>,
     reports: SlaveOffsetReportReader,
     /// In controller mode: the reports of the handshake so far, and its result with the epoch.
-    handshake_reports: Vec<i64>,
-    epoch_and_slave: Option<(u64, SlaveConnectionId)>,
+    partial_handshake_values: Vec<i64>,
+    master_epoch_and_connection_id: Option<(u64, SlaveConnectionId)>,
     pinged_at: Option<Instant>,
     next_phy_offset: u64,
     send_buffer: Vec<u8>,
     /// Number of bytes of `send_buffer` that are sent.
-    sent_len: usize,
-    disk_paused_until: Option<Instant>,
+    send_buffer_sent_bytes: usize,
+    disk_reads_paused_until: Option<Instant>,
     last_read_at: Instant,
     last_write_at: Instant,
     rate_sampled_at: Instant,
-    rate_sample_bytes: u64,
+    bytes_since_rate_sample: u64,
 }
 
 impl<'a> HaConnection<'a> {
     fn new(node: &'a HaContext, peer: SocketAddr) -> Self {
         let now = Instant::now();
         Self {
-            node,
+            ha_context: node,
             peer,
             replica: None,
             reports: SlaveOffsetReportReader::default(),
-            handshake_reports: Vec::new(),
-            epoch_and_slave: None,
+            partial_handshake_values: Vec::new(),
+            master_epoch_and_connection_id: None,
             pinged_at: None,
             next_phy_offset: 0,
             send_buffer: Vec::new(),
-            sent_len: 0,
-            disk_paused_until: None,
+            send_buffer_sent_bytes: 0,
+            disk_reads_paused_until: None,
             last_read_at: now,
             last_write_at: now,
             rate_sampled_at: now,
-            rate_sample_bytes: 0,
+            bytes_since_rate_sample: 0,
         }
     }
 
@@ -286,37 +286,37 @@ impl<'a> HaConnection<'a> {
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut pause = pin!(sleep_until(Instant::now()));
         loop {
-            if self.sent_len == self.send_buffer.len() && self.may_send() {
+            if self.send_buffer_sent_bytes == self.send_buffer.len() && self.may_send() {
                 self.fill().await?;
                 // A former master may have cut its log while it was read.
                 self.check_epoch()?;
-                if let Some(until) = self.disk_paused_until {
+                if let Some(until) = self.disk_reads_paused_until {
                     pause.as_mut().reset(until);
                 }
             }
-            let unsent = self.sent_len < self.send_buffer.len();
-            let waits = !unsent && self.disk_paused_until.is_none() && self.replica.is_some();
-            let (store, next) = (&self.node.broker.store, self.next_phy_offset);
+            let unsent = self.send_buffer_sent_bytes < self.send_buffer.len();
+            let waits = !unsent && self.disk_reads_paused_until.is_none() && self.replica.is_some();
+            let (store, next) = (&self.ha_context.broker.store, self.next_phy_offset);
             let moved = self
-                .node
+                .ha_context
                 .ha
                 .growth_notifier
                 .moved_unless(|| store.written_offset() > next);
             tokio::select! {
-                done = step(stream, &mut input, &self.send_buffer[self.sent_len..]) => match done {
-                    Ok(HaSocketBytesTransferred::Heard(0)) => return Ok(()),
-                    Ok(HaSocketBytesTransferred::Heard(n)) => match self.node.failover() {
+                done = step(stream, &mut input, &self.send_buffer[self.send_buffer_sent_bytes..]) => match done {
+                    Ok(HaSocketIoOutcome::Heard(0)) => return Ok(()),
+                    Ok(HaSocketIoOutcome::Heard(n)) => match self.ha_context.failover() {
                         Some(failover) => self.handle_member_reports(failover, &input[..n])?,
                         None => self.handle_reports(&input[..n])?,
                     },
-                    Ok(HaSocketBytesTransferred::Sent(n)) => {
-                        self.sent_len += n;
+                    Ok(HaSocketIoOutcome::Sent(n)) => {
+                        self.send_buffer_sent_bytes += n;
                         self.last_write_at = Instant::now();
                     }
                     Err(error) => return Err(error.into()),
                 },
                 () = moved, if waits => {}
-                () = pause.as_mut(), if self.disk_paused_until.is_some() => self.disk_paused_until = None,
+                () = pause.as_mut(), if self.disk_reads_paused_until.is_some() => self.disk_reads_paused_until = None,
                 _ = tick.tick() => self.tick()?,
             }
         }
@@ -324,8 +324,8 @@ impl<'a> HaConnection<'a> {
 
     fn may_send(&self) -> bool {
         self.replica.is_some()
-            && self.disk_paused_until.is_none()
-            && self.node.broker.store.written_offset() > self.next_phy_offset
+            && self.disk_reads_paused_until.is_none()
+            && self.ha_context.broker.store.written_offset() > self.next_phy_offset
     }
 
     /// Handles reports of the slave. The first one says where the stream begins; each says how much
@@ -340,13 +340,14 @@ impl<'a> HaConnection<'a> {
         let (Some(first), Some(last)) = (first, last) else {
             return Ok(());
         };
-        let now_ms = self.node.broker.node.clock.now_ms();
+        let now_ms = self.ha_context.broker.node.clock.now_ms();
         let begun = self.replica.is_some();
-        let written = self.node.broker.store.written_offset();
+        let written = self.ha_context.broker.store.written_offset();
         let replica = match &self.replica {
             Some(replica) => replica,
             None => {
-                self.next_phy_offset = self.begin(HaStreamStart::from_report(first), written)?;
+                self.next_phy_offset =
+                    self.begin(HaStreamStartPosition::from_report(first), written)?;
                 // A stock slave with an empty log has nothing, wherever its stream begins.
                 let has = u64::try_from(first).unwrap_or(!first as u64);
                 self.add_replica(has)
@@ -362,16 +363,16 @@ impl<'a> HaConnection<'a> {
             replica.acked_offset.store(acked, Ordering::Release);
         }
         replica.acked_at_ms.store(now_ms, Ordering::Relaxed);
-        release_acks(self.node);
+        release_acks(self.ha_context);
         Ok(())
     }
 
     fn add_replica(&mut self, position: u64) -> &Arc<SlaveReplica> {
-        let broker = &self.node.broker;
+        let broker = &self.ha_context.broker;
         let now_ms = broker.node.clock.now_ms();
         let replica = Arc::new(SlaveReplica {
             replica_id: self
-                .epoch_and_slave
+                .master_epoch_and_connection_id
                 .map(|(_, connection)| connection.replica_id),
             ..SlaveReplica::new(self.peer, position, now_ms)
         });
@@ -387,29 +388,30 @@ impl<'a> HaConnection<'a> {
     /// [`Self::handle_reports`] in controller mode.
     fn handle_member_reports(
         &mut self,
-        failover: &FailoverService,
+        failover: &ControllerModeFailoverService,
         bytes: &[u8],
     ) -> Result<(), HaConnectionError> {
         let (mut position, mut echo) = (None, None);
         self.reports
             .feed(bytes, |report| match u64::try_from(report) {
-                _ if self.handshake_reports.len() < ReplicaHandshake::REPORTS => {
-                    self.handshake_reports.push(report)
+                _ if self.partial_handshake_values.len() < ReplicaHandshake::REPORTS => {
+                    self.partial_handshake_values.push(report)
                 }
                 Ok(reported) => position = Some(reported),
                 Err(_) => echo = Some(Duration::from_millis(!report as u64)),
             });
         self.last_read_at = Instant::now();
-        if self.epoch_and_slave.is_none()
-            && self.handshake_reports.len() == ReplicaHandshake::REPORTS
+        if self.master_epoch_and_connection_id.is_none()
+            && self.partial_handshake_values.len() == ReplicaHandshake::REPORTS
         {
             self.accept_member(failover)?;
         }
-        let (Some((epoch, connection)), Some(replica)) = (self.epoch_and_slave, &self.replica)
+        let (Some((epoch, connection)), Some(replica)) =
+            (self.master_epoch_and_connection_id, &self.replica)
         else {
             return Ok(());
         };
-        let broker = &self.node.broker;
+        let broker = &self.ha_context.broker;
         let (written, now) = (broker.store.written_offset(), failover.now());
         let position = position.unwrap_or_else(|| replica.acked_offset.load(Ordering::Relaxed));
         if position > self.next_phy_offset || echo.is_some_and(|sent_at| sent_at > now) {
@@ -418,7 +420,7 @@ impl<'a> HaConnection<'a> {
         replica.acked_offset.store(position, Ordering::Release);
         let now_ms = broker.node.clock.now_ms();
         replica.acked_at_ms.store(now_ms, Ordering::Relaxed);
-        let report = |slaves: &mut InSyncTracker| {
+        let report = |slaves: &mut SyncStateSetTracker| {
             if let Some(sent_at) = echo {
                 slaves.confirm_heartbeat(connection, sent_at);
             }
@@ -430,14 +432,17 @@ impl<'a> HaConnection<'a> {
         is_current.then_some(()).ok_or(HaConnectionError::Replaced)
     }
 
-    fn accept_member(&mut self, failover: &FailoverService) -> Result<(), HaConnectionError> {
+    fn accept_member(
+        &mut self,
+        failover: &ControllerModeFailoverService,
+    ) -> Result<(), HaConnectionError> {
         let ReplicaHandshake {
-            epoch,
+            master_epoch: epoch,
             replica_id,
             max_phy_offset,
-        } = ReplicaHandshake::from_reports(&self.handshake_reports)
+        } = ReplicaHandshake::from_reports(&self.partial_handshake_values)
             .ok_or(HaConnectionError::ControllerModeRequired)?;
-        let written = self.node.broker.store.written_offset();
+        let written = self.ha_context.broker.store.written_offset();
         let is_slave = (failover.member().state()).is_some_and(|state| {
             state.members.contains_key(&replica_id) && state.master != replica_id
         });
@@ -447,12 +452,13 @@ impl<'a> HaConnection<'a> {
         }
         self.next_phy_offset = self.check_position(max_phy_offset, written)?;
         let now = failover.now();
-        let connect =
-            |slaves: &mut InSyncTracker| slaves.connect(replica_id, max_phy_offset, written, now);
+        let connect = |slaves: &mut SyncStateSetTracker| {
+            slaves.connect(replica_id, max_phy_offset, written, now)
+        };
         let (connection, _) = failover
             .with_slaves(epoch, connect)
             .ok_or(HaConnectionError::EpochEnded)?;
-        self.epoch_and_slave = Some((epoch, connection));
+        self.master_epoch_and_connection_id = Some((epoch, connection));
         self.add_replica(max_phy_offset);
         failover.refresh();
         self.heartbeat_if_due();
@@ -460,7 +466,10 @@ impl<'a> HaConnection<'a> {
     }
 
     fn check_epoch(&self) -> Result<(), HaConnectionError> {
-        match (self.node.failover(), self.epoch_and_slave) {
+        match (
+            self.ha_context.failover(),
+            self.master_epoch_and_connection_id,
+        ) {
             (Some(failover), Some((epoch, _))) if failover.member().tracker(epoch).is_none() => {
                 Err(HaConnectionError::EpochEnded)
             }
@@ -469,21 +478,23 @@ impl<'a> HaConnection<'a> {
     }
 
     /// The position at which the stream for this slave begins.
-    fn begin(&self, start: HaStreamStart, written: u64) -> Result<u64, HaConnectionError> {
-        let store = &self.node.broker.store;
-        let role = self.node.broker.node.role.current().role;
+    fn begin(&self, start: HaStreamStartPosition, written: u64) -> Result<u64, HaConnectionError> {
+        let store = &self.ha_context.broker.store;
+        let role = self.ha_context.broker.node.role.current().role;
         let serves = match start {
-            HaStreamStart::Exactly(_) => {
-                role != ReplicaRole::Undecided || self.node.broker.node.accepts_slaves()
+            HaStreamStartPosition::Exactly(_) => {
+                role != ReplicaRole::Undecided || self.ha_context.broker.node.accepts_slaves()
             }
-            HaStreamStart::LastFile | HaStreamStart::At(_) => role == ReplicaRole::Master,
-            HaStreamStart::Member(_) => false,
+            HaStreamStartPosition::LastFile | HaStreamStartPosition::At(_) => {
+                role == ReplicaRole::Master
+            }
+            HaStreamStartPosition::Member(_) => false,
         };
         if !serves {
             return Err(HaConnectionError::WrongRole(role));
         }
         match start {
-            HaStreamStart::At(position) | HaStreamStart::Exactly(position) => {
+            HaStreamStartPosition::At(position) | HaStreamStartPosition::Exactly(position) => {
                 self.check_position(position, written)
             }
             _ => Ok((written - written % store.segment_size()).max(store.min_phy_offset())),
@@ -491,7 +502,7 @@ impl<'a> HaConnection<'a> {
     }
 
     fn check_position(&self, position: u64, written: u64) -> Result<u64, HaConnectionError> {
-        let oldest = self.node.broker.store.min_phy_offset();
+        let oldest = self.ha_context.broker.store.min_phy_offset();
         if (oldest..=written).contains(&position) {
             return Ok(position);
         }
@@ -505,12 +516,15 @@ impl<'a> HaConnection<'a> {
     /// Fills the output with chunks, from memory or else from disk.
     async fn fill(&mut self) -> Result<(), HaConnectionError> {
         self.send_buffer.clear();
-        self.sent_len = 0;
+        self.send_buffer_sent_bytes = 0;
         self.heartbeat_if_due();
-        let config = self.node.broker.node.config();
+        let config = self.ha_context.broker.node.config();
         let batch = usize::try_from(config.ha_transfer_batch_size).unwrap_or(1024);
-        if self.next_phy_offset < self.node.broker.store.oldest_in_memory() {
-            let (store, next) = (Arc::clone(&self.node.broker.store), self.next_phy_offset);
+        if self.next_phy_offset < self.ha_context.broker.store.oldest_in_memory() {
+            let (store, next) = (
+                Arc::clone(&self.ha_context.broker.store),
+                self.next_phy_offset,
+            );
             let mut out = std::mem::take(&mut self.send_buffer);
             let read = runtime::task::spawn_blocking(move || {
                 let end = chunks(&store, next, batch, WRITE_FROM_DISK, &mut out);
@@ -519,17 +533,26 @@ impl<'a> HaConnection<'a> {
             let (out, next) = read.await?;
             self.send_buffer = out;
             let next = next?;
-            let behind = self.node.broker.store.written_offset().saturating_sub(next);
-            let mine = self.node.ha.log_bytes_per_second.load(Ordering::Relaxed);
+            let behind = self
+                .ha_context
+                .broker
+                .store
+                .written_offset()
+                .saturating_sub(next);
+            let mine = self
+                .ha_context
+                .ha
+                .log_growth_bytes_per_second
+                .load(Ordering::Relaxed);
             let rate = catch_up_rate(&config, behind, mine);
-            self.disk_paused_until = self.node.ha.disk_read_limiter.lock().take(
+            self.disk_reads_paused_until = self.ha_context.ha.disk_read_limiter.lock().take(
                 next - self.next_phy_offset,
                 rate,
                 Instant::now(),
             );
             self.advance(next);
         } else {
-            let store = &self.node.broker.store;
+            let store = &self.ha_context.broker.store;
             let next = chunks(
                 store,
                 self.next_phy_offset,
@@ -554,7 +577,10 @@ impl<'a> HaConnection<'a> {
 
     /// Sends a heartbeat if one is due. This comes before data, as in upstream.
     fn heartbeat_if_due(&mut self) {
-        if let (Some(failover), Some((epoch, _))) = (self.node.failover(), self.epoch_and_slave) {
+        if let (Some(failover), Some((epoch, _))) = (
+            self.ha_context.failover(),
+            self.master_epoch_and_connection_id,
+        ) {
             if let Some(confirm) = failover.confirm_mark(epoch) {
                 self.send_buffer.extend_from_slice(&encode_confirm(confirm));
             }
@@ -566,7 +592,13 @@ impl<'a> HaConnection<'a> {
             }
             return;
         }
-        let after = milliseconds(self.node.broker.node.config().ha_send_heartbeat_interval);
+        let after = milliseconds(
+            self.ha_context
+                .broker
+                .node
+                .config()
+                .ha_send_heartbeat_interval,
+        );
         if self.last_write_at.elapsed() >= after {
             self.send_buffer
                 .extend_from_slice(&encode_header(self.next_phy_offset, 0));
@@ -575,13 +607,19 @@ impl<'a> HaConnection<'a> {
 
     fn tick(&mut self) -> Result<(), HaConnectionError> {
         self.check_epoch()?;
-        let limit = milliseconds(self.node.broker.node.config().ha_housekeeping_interval);
+        let limit = milliseconds(
+            self.ha_context
+                .broker
+                .node
+                .config()
+                .ha_housekeeping_interval,
+        );
         if self.last_read_at.elapsed() > limit {
             return Err(HaConnectionError::IdleTimeout(limit));
         }
-        if self.replica.is_some() && self.sent_len == self.send_buffer.len() {
+        if self.replica.is_some() && self.send_buffer_sent_bytes == self.send_buffer.len() {
             self.send_buffer.clear();
-            self.sent_len = 0;
+            self.send_buffer_sent_bytes = 0;
             self.heartbeat_if_due();
         }
         let since = self.rate_sampled_at.elapsed();
@@ -589,11 +627,11 @@ impl<'a> HaConnection<'a> {
             && since >= Duration::from_secs(1)
         {
             let total = replica.transferred_bytes.load(Ordering::Relaxed);
-            let rate = (total - self.rate_sample_bytes) as f64 / since.as_secs_f64();
+            let rate = (total - self.bytes_since_rate_sample) as f64 / since.as_secs_f64();
             replica
                 .bytes_per_second
                 .store(rate as u64, Ordering::Relaxed);
-            self.rate_sample_bytes = total;
+            self.bytes_since_rate_sample = total;
             self.rate_sampled_at = Instant::now();
         }
         Ok(())

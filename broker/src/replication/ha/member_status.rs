@@ -6,11 +6,11 @@ use protocol::controller::{ReplicaFailoverStatus, ReportedReplicaRole};
 use remoting::metrics::MetricsPage;
 use serde_json::{Value, json};
 
-use super::ReplicaNotReady;
+use super::ReplicaNotReadyReason;
 
 /// The response to FAILOVER_STATUS; `None` if the broker is not in controller mode.
 pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatus> {
-    let election = broker.election.get()?;
+    let election = broker.controller_mode_state.get()?;
     let controller_error = election.controller_error(broker.node.clock.monotonic());
     let (role, ha_client) = (broker.node.role.role(), broker.ha_client.status());
     let member = election.replica();
@@ -40,20 +40,23 @@ pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatu
 }
 
 /// A member is ready if it serves as master, or could be elected.
-pub(super) fn ready(status: ReplicaFailoverStatus) -> Result<(), ReplicaNotReady> {
+pub(super) fn ready(status: ReplicaFailoverStatus) -> Result<(), ReplicaNotReadyReason> {
     let id = status.report.id;
     let is_in_sync = status.state.is_some_and(|s| s.in_sync.contains(&id));
     match status.problem {
-        Some(problem) => Err(ReplicaNotReady::NoRole(problem)),
+        Some(problem) => Err(ReplicaNotReadyReason::NoRole(problem)),
         None if status.is_master || is_in_sync && status.report.is_trusted => Ok(()),
-        None => Err(ReplicaNotReady::NotInSync),
+        None => Err(ReplicaNotReadyReason::NotInSync),
     }
 }
 
 /// The body of the response to GET_BROKER_EPOCH_CACHE (upstream `EpochEntryCache`).
 pub(crate) fn epoch_cache(broker: &BrokerState) -> Option<Value> {
-    let (config, end) = (&broker.node.settings.raw, broker.store.written_offset());
-    let member = broker.election.get()?.replica();
+    let (config, end) = (
+        &broker.node.settings.raw_config,
+        broker.store.written_offset(),
+    );
+    let member = broker.controller_mode_state.get()?.replica();
     let last = member.epochs().epoch_at(end);
     let entries = member.epochs().ranges(end).map(|(entry, end)| {
         let end = if entry.epoch == last {

@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use admin::{AdminClient, AdminError};
 use broker_core::BrokerState;
-use broker_core::delay::timers::PeerTimerProgress;
-use broker_core::metadata::merge::OffsetTable;
+use broker_core::delay::timers::PeerBrokerTimerProgress;
+use broker_core::metadata::merge::ConsumerOffsetsByTopicAtGroup;
 use broker_core::metadata::offset::{SlaveOffsetCommit, split_key};
 use broker_core::metadata::topic::{InvalidTopicConfig, TRANS_HALF_TOPIC, check_attributes};
-use broker_core::metadata::users::UserTable;
+use broker_core::metadata::users::AclUserTableSnapshot;
 use broker_core::node::role::ReplicaRole;
 use futures::future::join_all;
 use protocol::body::{
@@ -29,14 +29,14 @@ use protocol::body::{
 };
 use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::{LogThrottle, RemotingClient};
-use store::DiskReservePriority;
+use store::AppendPriorityOnFullDisk;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::replication::ha::divergence::{SlaveLogDivergence, compare_with_slave};
-use crate::replication::ha::error::{BrokerGroupMismatch, PeerRequestError};
-use crate::replication::ha::peer::{self, EscapedMessages, HaPeerInfo};
+use crate::replication::ha::error::{BrokerGroupMismatch, PeerBrokerRequestError};
+use crate::replication::ha::peer::{self, PeerBrokerReplicationInfo, RemoteEscapedMessageOffsets};
 use crate::transaction::transaction_check::GROUP as TRANSACTION_GROUP;
 
 /// A field of request 43 that upstream does not know: one of our slaves asks for the keys behind
@@ -94,7 +94,7 @@ const FEATURE_ABSENT_CODES: &[i32] = &[
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MetadataSyncError {
     #[error(transparent)]
-    Request(#[from] PeerRequestError),
+    Request(#[from] PeerBrokerRequestError),
     #[error(transparent)]
     Admin(#[from] AdminError),
     #[error("no answer in time")]
@@ -141,8 +141,8 @@ pub(crate) fn request_release(broker: &BrokerState, file: Range<u64>) -> bool {
     }
     let (store, state) = (&broker.store, &broker.metadata_sync);
     let largest_append = || store.config().max_message_size + super::slave::READ_BUFFER_BYTES;
-    let room = store.check_writable(DiskReservePriority::Essential, largest_append);
-    let is_released = file.end <= state.deletable_phy_offset.swap(0, Ordering::AcqRel);
+    let room = store.check_writable(AppendPriorityOnFullDisk::Essential, largest_append);
+    let is_released = file.end <= state.deletable_below_phy_offset.swap(0, Ordering::AcqRel);
     if is_released && room.is_err() {
         tracing::warn!(
             "the disk is full, so a file with waiting messages is deleted: this broker lacks them until it has caught up"
@@ -171,7 +171,7 @@ async fn send_release_requests(broker: &BrokerState) {
             && admin(&client).call(&master, request).await.is_ok()
         {
             state
-                .deletable_phy_offset
+                .deletable_below_phy_offset
                 .store(file.end, Ordering::Release);
             *state.retention_blocked_range.lock() = None;
         }
@@ -180,19 +180,19 @@ async fn send_release_requests(broker: &BrokerState) {
 
 struct SlaveSynchronizer {
     /// A copy that is filling has caught up at this position.
-    initial_copy_end: Option<u64>,
+    initial_sync_end_phy_offset: Option<u64>,
     broker: Arc<BrokerState>,
     client: RemotingClient,
     master_address: String,
     /// The consumer offsets of the master's last response; empty after the master was away.
-    last_master_offsets: Option<OffsetTable>,
+    last_master_consumer_offsets: Option<ConsumerOffsetsByTopicAtGroup>,
     /// Offsets of delayed messages that cannot be used yet, and the position that the log must
     /// reach.
     pending_delay_offsets: Option<(u64, DelayOffsetSerializeWrapper)>,
     /// Topics that the master does not know either. They are not asked for again until its table
     /// changes or the next round.
     topics_unknown_to_master: HashSet<Box<str>>,
-    master_withholds_users: bool,
+    is_acl_user_sync_refused: bool,
 }
 
 impl SlaveSynchronizer {
@@ -201,11 +201,11 @@ impl SlaveSynchronizer {
             client: broker.node.client(),
             broker,
             master_address: String::new(),
-            last_master_offsets: None,
+            last_master_consumer_offsets: None,
             pending_delay_offsets: None,
             topics_unknown_to_master: HashSet::new(),
-            master_withholds_users: false,
-            initial_copy_end: None,
+            is_acl_user_sync_refused: false,
+            initial_sync_end_phy_offset: None,
         }
     }
 
@@ -290,9 +290,9 @@ impl SlaveSynchronizer {
     }
 
     fn lost(&mut self) {
-        self.initial_copy_end = None;
+        self.initial_sync_end_phy_offset = None;
         self.broker.metadata_sync.set_master_connection(None);
-        self.last_master_offsets = None;
+        self.last_master_consumer_offsets = None;
         self.pending_delay_offsets = None;
         self.topics_unknown_to_master.clear();
     }
@@ -350,28 +350,34 @@ impl SlaveSynchronizer {
     /// Refuses to copy from a master that is not serving yet: it may have lost its metadata, and
     /// copies it back from this slave. Also refuses a master whose log does not fit this one.
     /// Returns what a master of ours says about itself.
-    async fn may_copy(&self, master: &str) -> Result<Option<HaPeerInfo>, MetadataSyncError> {
+    async fn may_copy(
+        &self,
+        master: &str,
+    ) -> Result<Option<PeerBrokerReplicationInfo>, MetadataSyncError> {
         let broker = &self.broker;
         let info = peer::fetch_peer_info(&self.client, master).await?;
         info.iter()
             .try_for_each(|info| info.check_group(broker, master))?;
-        if info.as_ref().is_some_and(HaPeerInfo::is_undecided) {
+        if info
+            .as_ref()
+            .is_some_and(PeerBrokerReplicationInfo::is_undecided)
+        {
             return Err(MetadataSyncError::MasterUndecided {
                 address: master.to_owned(),
             });
         }
-        if broker.node.settings.raw.enable_dleger_commit_log {
+        if broker.node.settings.raw_config.enable_dleger_commit_log {
             return Ok(info);
         }
         let holds = broker.store.written_offset() > broker.store.min_phy_offset();
         let until = Instant::now() + COMPARISON_TIMEOUT;
         while holds
-            && broker.ha_client.status().is_master_log_refused.is_none()
+            && broker.ha_client.status().is_master_log_unrelated.is_none()
             && Instant::now() < until
         {
             tokio::time::sleep(COMPARISON_PAUSE).await;
         }
-        match broker.ha_client.status().is_master_log_refused {
+        match broker.ha_client.status().is_master_log_unrelated {
             Some(true) => Err(MetadataSyncError::UnrelatedLogs {
                 address: master.to_owned(),
             }),
@@ -397,7 +403,7 @@ impl SlaveSynchronizer {
         // A master that is still starting has not logged them yet.
         if !broker.acting_master.is_acting() && info.as_ref().is_none_or(|info| info.broker_id == 0)
         {
-            EscapedMessages::forget(broker);
+            RemoteEscapedMessageOffsets::forget(broker);
         }
         let connection = self.client.connection(master).await;
         broker.metadata_sync.set_master_connection(connection.ok());
@@ -417,11 +423,13 @@ impl SlaveSynchronizer {
         if !self.broker.metadata_sync.is_initial_copy() {
             return;
         }
-        let target = *self.initial_copy_end.get_or_insert(master_confirmed);
+        let target = *self
+            .initial_sync_end_phy_offset
+            .get_or_insert(master_confirmed);
         if self.has_caught_up(target).await {
             self.broker.state_log.tick();
             self.broker.metadata_sync.set_filling(false);
-            self.initial_copy_end = None;
+            self.initial_sync_end_phy_offset = None;
         }
     }
 
@@ -480,12 +488,12 @@ impl SlaveSynchronizer {
     async fn users(&mut self, master: &str) -> Result<(), MetadataSyncError> {
         let known = self.broker.metadata.users.data_version();
         match fetch_users(&self.broker, &self.client, master, Some(known)).await? {
-            UserSyncResponse::Same => {}
-            UserSyncResponse::Table(table) => {
+            AclUserSyncResponse::Same => {}
+            AclUserSyncResponse::Table(table) => {
                 self.broker.metadata.users.sync_from_master(known, table)
             }
-            UserSyncResponse::Withheld(reason) => {
-                if !std::mem::replace(&mut self.master_withholds_users, true) {
+            AclUserSyncResponse::Withheld(reason) => {
+                if !std::mem::replace(&mut self.is_acl_user_sync_refused, true) {
                     tracing::warn!(
                         master,
                         "users are not copied from the master: {reason}. Master and slaves need the same innerClientAuthenticationCredentials"
@@ -494,7 +502,7 @@ impl SlaveSynchronizer {
                 return Ok(());
             }
         }
-        self.master_withholds_users = false;
+        self.is_acl_user_sync_refused = false;
         Ok(())
     }
 
@@ -503,10 +511,13 @@ impl SlaveSynchronizer {
     async fn follow_state_log(
         &mut self,
         master: &str,
-        info: &HaPeerInfo,
+        info: &PeerBrokerReplicationInfo,
     ) -> Result<bool, MetadataSyncError> {
         let broker = Arc::clone(&self.broker);
-        (self.last_master_offsets, self.pending_delay_offsets) = (None, None);
+        (
+            self.last_master_consumer_offsets,
+            self.pending_delay_offsets,
+        ) = (None, None);
         // A master that is still starting has not logged what it took from this slave.
         let is_starting = info.broker_id != 0;
         if is_starting || broker.state_log.is_attached() && !broker.state_log.has_own_commits() {
@@ -520,7 +531,13 @@ impl SlaveSynchronizer {
         if !broker.state_log.attach() {
             return Ok(false);
         }
-        push_commits_to_master(&broker, &self.client, master, &mut OffsetTable::new()).await?;
+        push_commits_to_master(
+            &broker,
+            &self.client,
+            master,
+            &mut ConsumerOffsetsByTopicAtGroup::new(),
+        )
+        .await?;
         Ok(true)
     }
 
@@ -550,8 +567,8 @@ impl SlaveSynchronizer {
             let metadata = &broker.metadata;
             metadata
                 .offsets
-                .sync_from_master(self.last_master_offsets.as_ref(), &offsets);
-            self.last_master_offsets = Some(offsets.offset_table);
+                .sync_from_master(self.last_master_consumer_offsets.as_ref(), &offsets);
+            self.last_master_consumer_offsets = Some(offsets.offset_table);
             self.copy_delays(delays);
             if let Some(timers) = timers {
                 broker.timers.apply_peer_progress(timers);
@@ -560,7 +577,7 @@ impl SlaveSynchronizer {
                 metadata.request_modes.sync_from_master(modes);
             }
         });
-        match &mut self.last_master_offsets {
+        match &mut self.last_master_consumer_offsets {
             Some(seen) => push_commits_to_master(&broker, &self.client, master, seen).await,
             None => Ok(()),
         }
@@ -603,7 +620,7 @@ async fn push_commits_to_master(
     broker: &BrokerState,
     client: &RemotingClient,
     master: &str,
-    seen: &mut OffsetTable,
+    seen: &mut ConsumerOffsetsByTopicAtGroup,
 ) -> Result<(), MetadataSyncError> {
     let position = broker.state_log.read_phy_offset().to_string();
     for commit in broker.metadata.offsets.unsynced_commits(MAX_OWN_COMMITS) {
@@ -630,7 +647,7 @@ async fn push_commits_to_master(
             .with_ext(BASE_OFFSET, replaced_master_offset.to_string())
             .with_ext(STATE_LOG_POSITION, &position);
         let response = client.invoke(master, request, CALL_TIMEOUT).await;
-        let response = response.map_err(PeerRequestError::Invoke)?;
+        let response = response.map_err(PeerBrokerRequestError::Invoke)?;
         if response.code == response_code::SUCCESS {
             tracing::info!(
                 group,
@@ -660,7 +677,7 @@ struct SlaveConsumeAndDelayProgress {
     slave_address: String,
     offsets: Result<PeerConsumerOffsets, MetadataSyncError>,
     delay_offsets: Result<Option<(u64, DelayOffsetSerializeWrapper)>, MetadataSyncError>,
-    timers: Result<Option<PeerTimerProgress>, MetadataSyncError>,
+    timers: Result<Option<PeerBrokerTimerProgress>, MetadataSyncError>,
 }
 
 /// Asks all of these slaves at the same time, and takes over their escaped messages.
@@ -840,7 +857,7 @@ pub(crate) async fn merge_slave_progress(
 pub(super) async fn recover_metadata(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
-    (slave, info): (&str, &HaPeerInfo),
+    (slave, info): (&str, &PeerBrokerReplicationInfo),
     whole: bool,
 ) -> Result<(), MetadataSyncError> {
     let (log, metadata) = (&broker.state_log, &broker.metadata);
@@ -848,11 +865,11 @@ pub(super) async fn recover_metadata(
     let delays = delays_of(client, slave).await?;
     let modes = fetch_request_modes(client, slave).await?;
     match fetch_users(broker, client, slave, None).await? {
-        UserSyncResponse::Table(users) => {
+        AclUserSyncResponse::Table(users) => {
             metadata.users.replace_if_newer(users);
         }
-        UserSyncResponse::Same => {}
-        UserSyncResponse::Withheld(reason) => {
+        AclUserSyncResponse::Same => {}
+        AclUserSyncResponse::Withheld(reason) => {
             tracing::warn!(slave, "users are not copied back from the slave: {reason}");
         }
     }
@@ -963,22 +980,22 @@ async fn fetch_timer_progress(
     client: &RemotingClient,
     address: &str,
     is_master: bool,
-) -> Result<Option<PeerTimerProgress>, MetadataSyncError> {
+) -> Result<Option<PeerBrokerTimerProgress>, MetadataSyncError> {
     let request = RemotingCommand::request(request_code::GET_TIMER_CHECK_POINT);
     let response =
         peer::call_optional(client, address, request, CALL_TIMEOUT, FEATURE_ABSENT_CODES).await?;
     let decode = |response: RemotingCommand| {
-        PeerTimerProgress::decode(&response.body, broker.store.written_offset(), is_master)
+        PeerBrokerTimerProgress::decode(&response.body, broker.store.written_offset(), is_master)
             .ok_or(MetadataSyncError::TruncatedTimerCheckpoint)
     };
     response.map(decode).transpose()
 }
 
 /// What a broker answers when it is asked for its users.
-enum UserSyncResponse {
+enum AclUserSyncResponse {
     /// They have not changed, or there is no user for the request.
     Same,
-    Table(UserTable),
+    Table(AclUserTableSnapshot),
     /// The broker does not give them to this one.
     Withheld(String),
 }
@@ -990,36 +1007,36 @@ async fn fetch_users(
     client: &RemotingClient,
     address: &str,
     known: Option<DataVersion>,
-) -> Result<UserSyncResponse, MetadataSyncError> {
-    if broker.node.settings.credentials.is_none() {
-        return Ok(UserSyncResponse::Same);
+) -> Result<AclUserSyncResponse, MetadataSyncError> {
+    if broker.node.settings.inner_client_credentials.is_none() {
+        return Ok(AclUserSyncResponse::Same);
     }
     let known = known.and_then(|known| serde_json::to_string(&known).ok());
-    let mut table = UserTable::default();
+    let mut table = AclUserTableSnapshot::default();
     let mut after = String::new();
     loop {
         let request = RemotingCommand::request(ALL_USERS)
             .with_ext(KNOWN_VERSION, known.as_deref().unwrap_or_default())
             .with_ext(USERS_AFTER, after.as_str());
         let response = client.invoke(address, request, CALL_TIMEOUT).await;
-        let response = response.map_err(PeerRequestError::Invoke)?;
+        let response = response.map_err(PeerBrokerRequestError::Invoke)?;
         match response.code {
             response_code::SUCCESS if response.body.is_empty() => {
-                return Ok(UserSyncResponse::Same);
+                return Ok(AclUserSyncResponse::Same);
             }
             response_code::SUCCESS => {}
             // A stock broker has its users for itself.
-            response_code::REQUEST_CODE_NOT_SUPPORTED => return Ok(UserSyncResponse::Same),
+            response_code::REQUEST_CODE_NOT_SUPPORTED => return Ok(AclUserSyncResponse::Same),
             response_code::SYSTEM_BUSY => {
-                return Err(PeerRequestError::refused(address, ALL_USERS, response).into());
+                return Err(PeerBrokerRequestError::refused(address, ALL_USERS, response).into());
             }
             _ => {
-                return Ok(UserSyncResponse::Withheld(
+                return Ok(AclUserSyncResponse::Withheld(
                     response.remark.unwrap_or_default(),
                 ));
             }
         }
-        let part: UserTable = read(&response)?;
+        let part: AclUserTableSnapshot = read(&response)?;
         if !after.is_empty() && part.data_version != table.data_version {
             return Err(MetadataSyncError::UsersChanged);
         }
@@ -1027,7 +1044,7 @@ async fn fetch_users(
         table.users.extend(part.users);
         match response.ext(USERS_AFTER) {
             Some(last) if *last > *after => after = last.to_owned(),
-            _ => return Ok(UserSyncResponse::Table(table)),
+            _ => return Ok(AclUserSyncResponse::Table(table)),
         }
     }
 }
@@ -1047,7 +1064,7 @@ async fn fetch_request_modes(
 fn read<T: serde::de::DeserializeOwned>(
     response: &RemotingCommand,
 ) -> Result<T, MetadataSyncError> {
-    Ok(json::from_slice(&response.body).map_err(PeerRequestError::Body)?)
+    Ok(json::from_slice(&response.body).map_err(PeerBrokerRequestError::Body)?)
 }
 
 #[cfg(test)]

@@ -43,9 +43,9 @@ use ::protocol::body::{HAClientRuntimeInfo, HAConnectionRuntimeInfo, HARuntimeIn
 use broker_core::BrokerState;
 use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
 use broker_core::node::settings::BrokerSettings;
-use broker_core::replication::ha_client::SlaveNotReady;
+use broker_core::replication::ha_client::SlaveNotReadyReason;
 use broker_core::replication::replicas;
-use broker_core::replication::replicas::InSyncPolicy;
+use broker_core::replication::replicas::InSyncReplicaPolicy;
 use config::broker::BrokerConfig;
 use remoting::{HostResolver, RemotingClient};
 use runtime::sync::Mutex;
@@ -53,7 +53,7 @@ use store::MessageStore;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::failover::{FailoverService, ReplicaStateFiles};
+pub(crate) use self::failover::{ControllerModeFailoverService, ReplicaStateFiles};
 pub(crate) use self::member_status::{epoch_cache, member_status};
 pub(crate) use self::metrics::write_metrics;
 pub use self::protocol::MAX_CHUNK;
@@ -70,9 +70,9 @@ pub struct HaService {
     /// Limit of reads from disk for slaves that are far behind.
     disk_read_limiter: Mutex<master::HaDiskReadLimiter>,
     /// Growth of the log in the last second, in bytes.
-    log_bytes_per_second: AtomicU64,
+    log_growth_bytes_per_second: AtomicU64,
     /// Set in controller mode.
-    failover: Option<FailoverService>,
+    failover: Option<ControllerModeFailoverService>,
     stop: CancellationToken,
     thread: Mutex<Option<runtime::thread::JoinHandle>>,
 }
@@ -80,13 +80,13 @@ pub struct HaService {
 /// Wakes replication when the log has grown, if a task waits for that.
 #[derive(Default)]
 struct CommitLogGrowthNotifier {
-    parked_tasks: AtomicUsize,
+    waiting_task_count: AtomicUsize,
     grown: Notify,
 }
 
-struct ParkedHaTaskGuard<'a>(&'a AtomicUsize);
+struct CommitLogGrowthWaiterGuard<'a>(&'a AtomicUsize);
 
-impl Drop for ParkedHaTaskGuard<'_> {
+impl Drop for CommitLogGrowthWaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -97,7 +97,7 @@ impl CommitLogGrowthNotifier {
         // Pairs with the fence below: either the waiting task sees the new watermark, or this
         // thread sees the waiting task.
         fence(Ordering::SeqCst);
-        if self.parked_tasks.load(Ordering::Relaxed) > 0 {
+        if self.waiting_task_count.load(Ordering::Relaxed) > 0 {
             self.grown.notify_waiters();
         }
     }
@@ -106,8 +106,8 @@ impl CommitLogGrowthNotifier {
     async fn moved_unless(&self, ready: impl Fn() -> bool) {
         let mut moved = pin!(self.grown.notified());
         moved.as_mut().enable();
-        self.parked_tasks.fetch_add(1, Ordering::Relaxed);
-        let _parked = ParkedHaTaskGuard(&self.parked_tasks);
+        self.waiting_task_count.fetch_add(1, Ordering::Relaxed);
+        let _parked = CommitLogGrowthWaiterGuard(&self.waiting_task_count);
         fence(Ordering::SeqCst);
         if !ready() {
             moved.await;
@@ -116,7 +116,7 @@ impl CommitLogGrowthNotifier {
 }
 
 impl HaService {
-    pub(crate) fn new(failover: Option<FailoverService>) -> Self {
+    pub(crate) fn new(failover: Option<ControllerModeFailoverService>) -> Self {
         Self {
             failover,
             ..Self::default()
@@ -143,10 +143,10 @@ impl HaService {
 
 /// Why this broker is not ready, as far as replication is concerned.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReplicaNotReady {
+pub enum ReplicaNotReadyReason {
     /// A slave with a fixed role is not close to its master.
     #[error(transparent)]
-    Slave(#[from] SlaveNotReady),
+    Slave(#[from] SlaveNotReadyReason),
     /// A master with a fixed role waits for its slaves, for this reason.
     #[error("{0}")]
     CatchingUp(String),
@@ -159,7 +159,7 @@ pub enum ReplicaNotReady {
 }
 
 /// Checks replication for the readiness probe.
-pub fn ready(broker: &BrokerState) -> Result<(), ReplicaNotReady> {
+pub fn ready(broker: &BrokerState) -> Result<(), ReplicaNotReadyReason> {
     if let Some(status) = member_status(broker) {
         return member_status::ready(status);
     }
@@ -171,17 +171,19 @@ pub fn ready(broker: &BrokerState) -> Result<(), ReplicaNotReady> {
             .ready(broker.store.written_offset(), limit)?);
     }
     let reason = broker.node.catch_up_reason();
-    reason.map(ReplicaNotReady::CatchingUp).map_or(Ok(()), Err)
+    reason
+        .map(ReplicaNotReadyReason::CatchingUp)
+        .map_or(Ok(()), Err)
 }
 
 /// Whether a slave is in the in-sync set or, with fixed roles, close enough to its master.
 fn is_in_sync(broker: &BrokerState, replica: &replicas::SlaveReplica) -> bool {
-    if let (Some(election), Some(id)) = (broker.election.get(), replica.replica_id) {
+    if let (Some(election), Some(id)) = (broker.controller_mode_state.get(), replica.replica_id) {
         return (election.replica().state()).is_some_and(|state| state.in_sync.contains(&id));
     }
     let acked = replica.acked_offset.load(Ordering::Relaxed);
     broker.store.written_offset().saturating_sub(acked)
-        <= InSyncPolicy::new(&broker.node.config()).max_gap_bytes
+        <= InSyncReplicaPolicy::new(&broker.node.config()).max_gap_bytes
 }
 
 /// The response to GET_BROKER_HA_STATUS (907).
@@ -189,7 +191,7 @@ pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
     let long = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
     let end = broker.store.confirm_offset();
     let is_slave = broker.node.role.role() == ReplicaRole::Slave;
-    if is_slave || broker.election.get().is_some() && !broker.node.is_master() {
+    if is_slave || broker.controller_mode_state.get().is_some() && !broker.node.is_master() {
         let ha_client = broker.ha_client.status();
         return HARuntimeInfo {
             ha_client_runtime_info: HAClientRuntimeInfo {
@@ -244,7 +246,7 @@ pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> Repli
 
 /// The replication port. It is bound before the store is opened.
 pub(crate) struct HaListener {
-    listener: Option<runtime::net::BoundListener>,
+    listener: Option<runtime::net::UnregisteredTcpListener>,
     port: u16,
 }
 
@@ -254,7 +256,7 @@ impl HaListener {
         settings: &BrokerSettings,
         main_port: u16,
     ) -> Result<Self, (SocketAddr, io::Error)> {
-        let config = &settings.raw;
+        let config = &settings.raw_config;
         let port = match (config.ha_listen_port, config.listen_port) {
             (0, 0) => 0,
             (0, _) => main_port.saturating_add(1),
@@ -291,7 +293,7 @@ struct HaContext {
 }
 
 impl HaContext {
-    fn failover(&self) -> Option<&FailoverService> {
+    fn failover(&self) -> Option<&ControllerModeFailoverService> {
         self.ha.failover.as_ref()
     }
 }

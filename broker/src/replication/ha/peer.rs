@@ -14,7 +14,7 @@ use broker_core::BrokerState;
 use broker_core::leadership::Leadership;
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use broker_core::node::role::{MasterAddress, ReplicaRole};
-use controller::epochs::EpochList;
+use controller::epochs::MasterEpochHistory;
 use protocol::json::JsonError;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{InvokeError, RemotingClient};
@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use store::MessageStore;
 
-use super::error::{BrokerGroupMismatch, PeerRequestError, ReplicationError};
+use super::error::{BrokerGroupMismatch, PeerBrokerRequestError, ReplicationError};
 
 /// Asks a broker for its identity and the range of its log.
 pub(crate) const HA_PEER_INFO: i32 = 21_001;
@@ -54,7 +54,7 @@ const MASTER_ADDRESS: &str = "masterAddress";
 /// A broker's response to HA_PEER_INFO.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct HaPeerInfo {
+pub(super) struct PeerBrokerReplicationInfo {
     pub(super) features: u64,
     pub(super) cluster_name: String,
     pub(super) broker_name: String,
@@ -73,24 +73,24 @@ pub(super) struct HaPeerInfo {
     #[serde(rename = "confirmed")]
     pub(super) confirm_offset: u64,
     /// The epochs of its log, if it is an elected master that accepts slaves.
-    pub(super) epochs: EpochList,
+    pub(super) epochs: MasterEpochHistory,
     /// Whether a name server lists it.
     is_registered: bool,
-    #[serde(skip_serializing_if = "EscapedMessages::is_empty")]
-    pub(super) escaped: EscapedMessages,
+    #[serde(skip_serializing_if = "RemoteEscapedMessageOffsets::is_empty")]
+    pub(super) escaped: RemoteEscapedMessageOffsets,
 }
 
 /// What an acting slave has sent to other masters, although its offsets may not include it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct EscapedMessages {
+pub(super) struct RemoteEscapedMessageOffsets {
     /// In the log, of delayed messages and timer messages.
     #[serde(rename = "positions")]
     phy_offsets: Vec<u64>,
     half_offsets: Vec<Range<i64>>,
 }
 
-impl EscapedMessages {
+impl RemoteEscapedMessageOffsets {
     fn is_empty(&self) -> bool {
         self.phy_offsets.is_empty() && self.half_offsets.is_empty()
     }
@@ -114,13 +114,16 @@ impl EscapedMessages {
     }
 }
 
-impl HaPeerInfo {
+impl PeerBrokerReplicationInfo {
     fn of(broker: &BrokerState) -> Self {
         let role = broker.node.role.current();
         let store = &broker.store;
         // The end is read before the beginning. Otherwise a deletion in between could make the log
         // look longer than it is.
-        let member = broker.election.get().map(|election| election.replica());
+        let member = broker
+            .controller_mode_state
+            .get()
+            .map(|election| election.replica());
         let (confirm_offset, written_offset) = (store.confirm_offset(), store.written_offset());
         let master = member.filter(|member| member.leading_epoch().is_some());
         let epochs = master.map(|master| master.epochs().clone());
@@ -130,7 +133,7 @@ impl HaPeerInfo {
             } else {
                 FEATURE_EXACT_START
             },
-            cluster_name: broker.node.settings.raw.broker_cluster_name.clone(),
+            cluster_name: broker.node.settings.raw_config.broker_cluster_name.clone(),
             broker_name: broker.node.name().to_owned(),
             broker_id: role.broker_id,
             role: match role.role {
@@ -150,7 +153,7 @@ impl HaPeerInfo {
             confirm_offset,
             epochs: epochs.unwrap_or_default(),
             is_registered: broker.node.registrar.state().registered_servers() > 0,
-            escaped: EscapedMessages {
+            escaped: RemoteEscapedMessageOffsets {
                 phy_offsets: broker.state_log.escaped().to_vec(),
                 half_offsets: broker.half_messages.escaped_offsets(),
             },
@@ -163,7 +166,7 @@ impl HaPeerInfo {
         broker: &BrokerState,
         address: &str,
     ) -> Result<(), BrokerGroupMismatch> {
-        let own = &broker.node.settings.raw;
+        let own = &broker.node.settings.raw_config;
         if self.broker_name != own.broker_name || self.cluster_name != own.broker_cluster_name {
             return Err(BrokerGroupMismatch {
                 address: address.into(),
@@ -219,12 +222,13 @@ pub(crate) fn get_peer_info(
     if let (Some(caller), Some(inner)) = (request.ext(CALLER), request.ext(CALLER_FOR_BROKERS)) {
         broker.replicas.record_slave_address(caller, inner);
     }
-    RemotingCommand::response(response_code::SUCCESS).json_body(&HaPeerInfo::of(broker))
+    RemotingCommand::response(response_code::SUCCESS)
+        .json_body(&PeerBrokerReplicationInfo::of(broker))
 }
 
 /// Serves HA_FOLLOW. A slave that already follows a master stays with it.
 pub(crate) fn follow(broker: &Arc<BrokerState>, request: &RemotingCommand) -> RemotingCommand {
-    let master: HaPeerInfo = match serde_json::from_slice(&request.body) {
+    let master: PeerBrokerReplicationInfo = match serde_json::from_slice(&request.body) {
         Ok(master) => master,
         Err(error) => {
             return RemotingCommand::error(response_code::SYSTEM_ERROR, error.to_string());
@@ -244,7 +248,8 @@ pub(crate) fn follow(broker: &Arc<BrokerState>, request: &RemotingCommand) -> Re
 
 /// Tells a slave that this broker is its master.
 pub(super) async fn request_follow(client: &RemotingClient, broker: &BrokerState, slave: &str) {
-    let request = RemotingCommand::request(HA_FOLLOW).json_body(&HaPeerInfo::of(broker));
+    let request =
+        RemotingCommand::request(HA_FOLLOW).json_body(&PeerBrokerReplicationInfo::of(broker));
     // If the request gets lost, the slave finds the master through the name servers later.
     let _ = client.invoke(slave, request, TIMEOUT).await;
 }
@@ -361,7 +366,7 @@ pub(super) fn checksum(store: &MessageStore, mut from: u64, to: u64) -> Option<u
 pub(super) async fn fetch_peer_info(
     client: &RemotingClient,
     address: &str,
-) -> Result<Option<HaPeerInfo>, PeerRequestError> {
+) -> Result<Option<PeerBrokerReplicationInfo>, PeerBrokerRequestError> {
     ask(client, address, RemotingCommand::request(HA_PEER_INFO)).await
 }
 
@@ -370,12 +375,12 @@ pub(crate) async fn check_group(
     broker: &BrokerState,
     address: &str,
 ) -> Result<(), ReplicationError> {
-    match fetch_peer_info(&broker.master_client, address).await {
+    match fetch_peer_info(&broker.other_masters_client, address).await {
         Ok(Some(info)) => Ok(info.check_group(broker, address)?),
         // Apache's broker does not tell. Nor does one that refuses this broker's credentials, which
         // the forwarded request may be about to repair.
         Ok(None)
-        | Err(PeerRequestError::Refused {
+        | Err(PeerBrokerRequestError::Refused {
             code: response_code::NO_PERMISSION | response_code::SYSTEM_ERROR,
             ..
         }) => Ok(()),
@@ -385,7 +390,7 @@ pub(crate) async fn check_group(
 
 /// Whether a name server lists the member at this address.
 pub(crate) async fn is_registered(broker: &BrokerState, address: &str) -> bool {
-    let info = fetch_peer_info(&broker.master_client, address).await;
+    let info = fetch_peer_info(&broker.other_masters_client, address).await;
     info.ok().flatten().is_some_and(|info| info.is_registered)
 }
 
@@ -414,7 +419,7 @@ pub(super) async fn fetch_master_info(
     client: &RemotingClient,
     own: &BrokerState,
     address: &str,
-) -> Result<Option<HaPeerInfo>, PeerRequestError> {
+) -> Result<Option<PeerBrokerReplicationInfo>, PeerBrokerRequestError> {
     let request = RemotingCommand::request(HA_PEER_INFO)
         .with_ext(CALLER, own.node.address())
         .with_ext(CALLER_FOR_BROKERS, own.node.address_for_brokers());
@@ -426,7 +431,7 @@ pub(super) async fn fetch_elected_master_info(
     client: &RemotingClient,
     address: &str,
     epoch: u64,
-) -> Result<HaPeerInfo, ReplicationError> {
+) -> Result<PeerBrokerReplicationInfo, ReplicationError> {
     let request = RemotingCommand::request(HA_PEER_INFO);
     let response = client.invoke(address, request, TIMEOUT).await;
     let response = response.map_err(|error| match &error {
@@ -441,9 +446,9 @@ pub(super) async fn fetch_elected_master_info(
         }
     })?;
     if !response.is_success() {
-        return Err(PeerRequestError::refused(address, HA_PEER_INFO, response).into());
+        return Err(PeerBrokerRequestError::refused(address, HA_PEER_INFO, response).into());
     }
-    let info: HaPeerInfo = decode(&response)?;
+    let info: PeerBrokerReplicationInfo = decode(&response)?;
     if info.epochs.highest() != epoch {
         let address = address.to_owned();
         return Err(ReplicationError::EpochMismatch { address, epoch });
@@ -457,13 +462,17 @@ pub(super) async fn call(
     address: &str,
     request: RemotingCommand,
     timeout: Duration,
-) -> Result<RemotingCommand, PeerRequestError> {
+) -> Result<RemotingCommand, PeerBrokerRequestError> {
     let request_code = request.code;
     let response = client.invoke(address, request, timeout).await?;
     if response.is_success() {
         return Ok(response);
     }
-    Err(PeerRequestError::refused(address, request_code, response))
+    Err(PeerBrokerRequestError::refused(
+        address,
+        request_code,
+        response,
+    ))
 }
 
 /// The same for a feature that a broker may lack: `None` if it answers one of `absent_codes`.
@@ -473,15 +482,17 @@ pub(super) async fn call_optional(
     request: RemotingCommand,
     timeout: Duration,
     absent_codes: &[i32],
-) -> Result<Option<RemotingCommand>, PeerRequestError> {
+) -> Result<Option<RemotingCommand>, PeerBrokerRequestError> {
     match call(client, address, request, timeout).await {
-        Err(PeerRequestError::Refused { code, .. }) if absent_codes.contains(&code) => Ok(None),
+        Err(PeerBrokerRequestError::Refused { code, .. }) if absent_codes.contains(&code) => {
+            Ok(None)
+        }
         result => result.map(Some),
     }
 }
 
 /// Reads the response to one of our own requests, which is plain JSON.
-fn decode<T: DeserializeOwned>(response: &RemotingCommand) -> Result<T, PeerRequestError> {
+fn decode<T: DeserializeOwned>(response: &RemotingCommand) -> Result<T, PeerBrokerRequestError> {
     Ok(serde_json::from_slice(&response.body).map_err(JsonError::from)?)
 }
 
@@ -489,14 +500,14 @@ fn decode<T: DeserializeOwned>(response: &RemotingCommand) -> Result<T, PeerRequ
 pub(super) fn parse_number<T: FromStr>(
     field: &'static str,
     value: Option<&str>,
-) -> Result<Option<T>, PeerRequestError> {
+) -> Result<Option<T>, PeerBrokerRequestError> {
     let Some(value) = value else {
         return Ok(None);
     };
     value
         .parse()
         .map(Some)
-        .map_err(|_| PeerRequestError::InvalidNumber {
+        .map_err(|_| PeerBrokerRequestError::InvalidNumber {
             field,
             value: value.to_owned(),
         })
@@ -506,13 +517,13 @@ async fn ask(
     client: &RemotingClient,
     address: &str,
     request: RemotingCommand,
-) -> Result<Option<HaPeerInfo>, PeerRequestError> {
+) -> Result<Option<PeerBrokerReplicationInfo>, PeerBrokerRequestError> {
     // Our own brokers may refuse with other codes, for example while they are busy.
     let absent = [response_code::REQUEST_CODE_NOT_SUPPORTED];
     let Some(response) = call_optional(client, address, request, TIMEOUT, &absent).await? else {
         return Ok(None);
     };
-    let info: HaPeerInfo = decode(&response)?;
+    let info: PeerBrokerReplicationInfo = decode(&response)?;
     Ok((info.features & FEATURE_EXACT_START != 0).then_some(info))
 }
 
@@ -524,7 +535,7 @@ pub(crate) async fn main_address(
     broker: &BrokerState,
     reported: &str,
 ) -> String {
-    let own = &broker.node.settings.raw;
+    let own = &broker.node.settings.raw_config;
     let replication = match own.ha_master_address.as_str() {
         "" => broker.node.role.current().master.ha_address.clone(),
         configured => Some(configured.to_owned()),
@@ -560,14 +571,14 @@ pub(super) async fn fetch_checksums(
     client: &RemotingClient,
     address: &str,
     ranges: Vec<(u64, u64)>,
-) -> Result<Vec<Option<u32>>, PeerRequestError> {
+) -> Result<Vec<Option<u32>>, PeerBrokerRequestError> {
     let count = ranges.len();
     let request =
         RemotingCommand::request(HA_CHECKSUMS).json_body(&CommitLogChecksumRequest { ranges });
     let response = call(client, address, request, TIMEOUT).await?;
     let response: CommitLogChecksumResponse = decode(&response)?;
     if response.checksums.len() != count {
-        return Err(PeerRequestError::ChecksumCount {
+        return Err(PeerBrokerRequestError::ChecksumCount {
             address: address.to_owned(),
             received: response.checksums.len(),
             requested: count,
@@ -580,7 +591,7 @@ pub(super) async fn fetch_checksums(
 pub(super) async fn fetch_upstream_segment_size(
     client: &RemotingClient,
     address: &str,
-) -> Result<Option<u64>, PeerRequestError> {
+) -> Result<Option<u64>, PeerBrokerRequestError> {
     const KEY: &str = "mappedFileSizeCommitLog";
     let size = fetch_upstream_config(client, address, KEY).await?;
     parse_number(KEY, size.as_deref())
@@ -591,7 +602,7 @@ pub(super) async fn fetch_upstream_config(
     client: &RemotingClient,
     address: &str,
     key: &str,
-) -> Result<Option<String>, PeerRequestError> {
+) -> Result<Option<String>, PeerBrokerRequestError> {
     let request = RemotingCommand::request(request_code::GET_BROKER_CONFIG);
     let response = call(client, address, request, TIMEOUT).await?;
     let text = String::from_utf8_lossy(&response.body);
@@ -605,7 +616,7 @@ pub(super) async fn fetch_upstream_config(
 pub(super) async fn fetch_upstream_range(
     client: &RemotingClient,
     address: &str,
-) -> Result<Option<(u64, u64)>, PeerRequestError> {
+) -> Result<Option<(u64, u64)>, PeerBrokerRequestError> {
     let request = RemotingCommand::request(request_code::GET_BROKER_RUNTIME_INFO);
     let response = call(client, address, request, TIMEOUT).await?;
     let table: protocol::body::KVTable = protocol::json::from_slice(&response.body)?;
@@ -634,7 +645,10 @@ pub(super) mod tests {
         for code in [response_code::SYSTEM_BUSY, response_code::NO_PERMISSION] {
             let client = client_with_response(RemotingCommand::response(code));
             let result = fetch_peer_info(&client, "peer").await;
-            assert!(matches!(result, Err(PeerRequestError::Refused { .. })));
+            assert!(matches!(
+                result,
+                Err(PeerBrokerRequestError::Refused { .. })
+            ));
         }
     }
 
@@ -645,7 +659,7 @@ pub(super) mod tests {
         let result = fetch_upstream_range(&client_with_response(response), "peer").await;
         assert!(matches!(
             result,
-            Err(PeerRequestError::InvalidNumber { .. })
+            Err(PeerBrokerRequestError::InvalidNumber { .. })
         ));
     }
 }

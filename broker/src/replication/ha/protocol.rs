@@ -28,7 +28,7 @@ const PING_SIZE: i32 = i32::MIN + 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaHandshake {
     /// The epoch with whose master the slave has compared its log.
-    pub epoch: u64,
+    pub master_epoch: u64,
     /// The id of the slave.
     pub replica_id: u64,
     /// The end of its log.
@@ -45,7 +45,7 @@ impl ReplicaHandshake {
             return None;
         };
         Some(Self {
-            epoch: epoch.try_into().ok()?,
+            master_epoch: epoch.try_into().ok()?,
             replica_id: member.try_into().ok()?,
             max_phy_offset: position.try_into().ok()?,
         })
@@ -54,7 +54,7 @@ impl ReplicaHandshake {
 
 /// Where a slave wants the stream to begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HaStreamStart {
+pub enum HaStreamStartPosition {
     /// At the beginning of the master's last file: a stock slave with an empty log.
     LastFile,
     /// At the end of the slave's log.
@@ -65,7 +65,7 @@ pub enum HaStreamStart {
     Member(ReplicaHandshake),
 }
 
-impl HaStreamStart {
+impl HaStreamStartPosition {
     /// Decodes the first report of a connection.
     pub fn from_report(report: i64) -> Self {
         match u64::try_from(report) {
@@ -83,7 +83,7 @@ impl HaStreamStart {
             Self::Exactly(position) => &[!position],
             Self::Member(own) => &[
                 MEMBER_MAGIC as u64,
-                own.epoch,
+                own.master_epoch,
                 own.replica_id,
                 own.max_phy_offset,
             ],
@@ -95,7 +95,7 @@ impl HaStreamStart {
 /// Assembles reports from the bytes of the socket.
 #[derive(Debug, Default)]
 pub struct SlaveOffsetReportReader {
-    partial: [u8; REPORT_BYTES],
+    partial_report: [u8; REPORT_BYTES],
     partial_len: usize,
 }
 
@@ -104,12 +104,13 @@ impl SlaveOffsetReportReader {
     pub fn feed(&mut self, mut input: &[u8], mut take: impl FnMut(i64)) {
         while !input.is_empty() {
             let n = input.len().min(REPORT_BYTES - self.partial_len);
-            self.partial[self.partial_len..self.partial_len + n].copy_from_slice(&input[..n]);
+            self.partial_report[self.partial_len..self.partial_len + n]
+                .copy_from_slice(&input[..n]);
             self.partial_len += n;
             input = &input[n..];
             if self.partial_len == REPORT_BYTES {
                 self.partial_len = 0;
-                take(i64::from_be_bytes(self.partial));
+                take(i64::from_be_bytes(self.partial_report));
             }
         }
     }
@@ -307,14 +308,14 @@ mod tests {
     #[test]
     fn the_first_report_says_where_to_begin() {
         for start in [
-            HaStreamStart::LastFile,
-            HaStreamStart::At(1),
-            HaStreamStart::At(1 << 40),
-            HaStreamStart::Exactly(0),
-            HaStreamStart::Exactly(1 << 40),
+            HaStreamStartPosition::LastFile,
+            HaStreamStartPosition::At(1),
+            HaStreamStartPosition::At(1 << 40),
+            HaStreamStartPosition::Exactly(0),
+            HaStreamStartPosition::Exactly(1 << 40),
         ] {
             let report = i64::from_be_bytes(start.report().try_into().unwrap());
-            assert_eq!(HaStreamStart::from_report(report), start);
+            assert_eq!(HaStreamStartPosition::from_report(report), start);
         }
     }
 }

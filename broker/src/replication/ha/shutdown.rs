@@ -84,7 +84,7 @@ struct SlaveCatchUpTracker<'a> {
     target_phy_offset: u64,
     /// Keeps its value while no name server answers.
     running_slaves: usize,
-    is_complete: bool,
+    have_all_caught_up: bool,
 }
 
 impl<'a> SlaveCatchUpTracker<'a> {
@@ -93,7 +93,7 @@ impl<'a> SlaveCatchUpTracker<'a> {
             broker,
             target_phy_offset,
             running_slaves: broker.replicas.slaves().len(),
-            is_complete: false,
+            have_all_caught_up: false,
         }
     }
 
@@ -103,8 +103,8 @@ impl<'a> SlaveCatchUpTracker<'a> {
         let broker = self.broker;
         // A slave that has everything may stop while the name servers are asked.
         let connected_slaves = broker.replicas.slaves().len();
-        if self.is_complete || is_slave_behind(broker, self.target_phy_offset) {
-            return self.is_complete;
+        if self.have_all_caught_up || is_slave_behind(broker, self.target_phy_offset) {
+            return self.have_all_caught_up;
         }
         if broker.node.registrar.state().registered_servers() > 0
             && let Some(running) = registered_slaves(broker, broker.node.name_server_client()).await
@@ -112,15 +112,15 @@ impl<'a> SlaveCatchUpTracker<'a> {
             let may_follow = |(address, id): &(&String, &i64)| may_follow(broker, address, **id);
             self.running_slaves = running.iter().filter(may_follow).count();
         }
-        self.is_complete = self.running_slaves <= connected_slaves;
-        self.is_complete
+        self.have_all_caught_up = self.running_slaves <= connected_slaves;
+        self.have_all_caught_up
     }
 }
 
 /// An elected master serves only the members of its group. While failover is turned off, its slaves
 /// already have fixed roles, and other ids.
 fn may_follow(broker: &BrokerState, address: &str, id: i64) -> bool {
-    broker.election.get().is_none_or(|election| {
+    broker.controller_mode_state.get().is_none_or(|election| {
         let member = election.replica();
         let known = (member.state()).and_then(|state| state.members.get(&id.unsigned_abs()));
         known.is_some_and(|addresses| addresses.for_clients == address)

@@ -7,7 +7,7 @@ use broker_core::BrokerState;
 use remoting::{HostResolver, RemotingClient};
 
 use super::error::ReplicationError;
-use super::peer::{self, HaPeerInfo};
+use super::peer::{self, PeerBrokerReplicationInfo};
 use super::{HaContext, catch_up, metadata_sync, slave};
 
 /// The client of a simulated broker reaches its peer under any address.
@@ -27,7 +27,7 @@ impl HaSteps {
         })
     }
 
-    async fn peer_info(&self) -> HaPeerInfo {
+    async fn peer_info(&self) -> PeerBrokerReplicationInfo {
         let info = peer::fetch_peer_info(&self.0.client, PEER).await;
         info.unwrap().unwrap()
     }
@@ -38,7 +38,7 @@ impl HaSteps {
         self.0
             .broker
             .ha_client
-            .update(|ha_client| ha_client.is_master_log_refused = Some(false));
+            .update(|ha_client| ha_client.is_master_log_unrelated = Some(false));
         Ok(())
     }
 
@@ -51,7 +51,7 @@ impl HaSteps {
     /// On a master that starts: whether acknowledged messages may be missing.
     pub(crate) fn may_have_lost(&self) -> bool {
         let broker = &self.0.broker;
-        catch_up::may_have_lost(&broker.node.settings.raw, &broker.store)
+        catch_up::may_have_lost(&broker.node.settings.raw_config, &broker.store)
     }
 
     /// On a master that starts: up to where it copies the slave's log back, if at all.

@@ -17,10 +17,10 @@ use store::{MessageStore, PutError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
-use super::divergence::{self, CommitLogComparison, RemoteCommitLog};
+use super::divergence::{self, CommitLogComparison, PeerCommitLogChecksumClient};
 use super::error::ReplicationError;
-use super::peer::{self, HaPeerInfo};
-use super::protocol::{HaChunkReader, HaStreamEvent, HaStreamStart};
+use super::peer::{self, PeerBrokerReplicationInfo};
+use super::protocol::{HaChunkReader, HaStreamEvent, HaStreamStartPosition};
 use super::{HaContext, TICK};
 
 /// First pause before a new attempt to reach the master; each further pause is twice as long.
@@ -50,7 +50,7 @@ impl MasterEndpoints {
         if role.role != ReplicaRole::Slave {
             return None;
         }
-        let configured = &node.broker.node.settings.raw.ha_master_address;
+        let configured = &node.broker.node.settings.raw_config.ha_master_address;
         let ha_address = if configured.is_empty() {
             role.master.ha_address.clone()
         } else {
@@ -139,8 +139,8 @@ pub(super) async fn run(node: &HaContext) {
 }
 
 /// What answers at the master's main address.
-enum MasterImplementation {
-    RocketCluster(Box<HaPeerInfo>),
+enum MasterSoftwareKind {
+    RocketCluster(Box<PeerBrokerReplicationInfo>),
     Apache,
     /// Nothing listens at the default port, and there is no name server to tell another one.
     Unknown,
@@ -152,8 +152,8 @@ async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), Replic
     let main = find_main_address(node, target).await?;
     let (master, _) = prepare_stream(node, target, &main).await?;
     let info = match &master {
-        MasterImplementation::RocketCluster(info) => Some(info),
-        MasterImplementation::Apache | MasterImplementation::Unknown => None,
+        MasterSoftwareKind::RocketCluster(info) => Some(info),
+        MasterSoftwareKind::Apache | MasterSoftwareKind::Unknown => None,
     };
     let address = (target.ha_address.as_ref())
         .or(info.map(|info| &info.ha_address))
@@ -167,7 +167,7 @@ async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), Replic
         return Err(ReplicationError::MasterReplaced);
     }
     record_connection(node, address, native);
-    let main = (!matches!(master, MasterImplementation::Unknown)).then_some(main.as_str());
+    let main = (!matches!(master, MasterSoftwareKind::Unknown)).then_some(main.as_str());
     tokio::select! {
         ended = copy(node, &mut stream, start, None) => ended,
         () = watch_end(node, main, native) => Ok(()),
@@ -206,16 +206,16 @@ async fn prepare_stream(
     node: &HaContext,
     target: &MasterEndpoints,
     main: &str,
-) -> Result<(MasterImplementation, HaStreamStart), ReplicationError> {
+) -> Result<(MasterSoftwareKind, HaStreamStartPosition), ReplicationError> {
     let broker = &node.broker;
     let prepared = match peer::fetch_master_info(&node.client, broker, main).await {
         Ok(Some(info)) => {
             check_ha_master_address(node, main, &info).await?;
             let start = align_with_master(node, main, &info).await?;
-            (MasterImplementation::RocketCluster(Box::new(info)), start)
+            (MasterSoftwareKind::RocketCluster(Box::new(info)), start)
         }
         Ok(None) => (
-            MasterImplementation::Apache,
+            MasterSoftwareKind::Apache,
             align_with_upstream(node, main).await?,
         ),
         Err(error)
@@ -224,14 +224,14 @@ async fn prepare_stream(
                 && broker.node.config().namesrv_addr.is_empty() =>
         {
             let start = match broker.store.appended_offset() {
-                0 => HaStreamStart::LastFile,
-                end => HaStreamStart::At(end),
+                0 => HaStreamStartPosition::LastFile,
+                end => HaStreamStartPosition::At(end),
             };
-            (MasterImplementation::Unknown, start)
+            (MasterSoftwareKind::Unknown, start)
         }
         Err(error) => return Err(error.into()),
     };
-    (broker.ha_client).update(|ha_client| ha_client.is_master_log_refused = Some(false));
+    (broker.ha_client).update(|ha_client| ha_client.is_master_log_unrelated = Some(false));
     Ok(prepared)
 }
 
@@ -240,9 +240,9 @@ async fn prepare_stream(
 async fn check_ha_master_address(
     node: &HaContext,
     main: &str,
-    master: &HaPeerInfo,
+    master: &PeerBrokerReplicationInfo,
 ) -> Result<(), ReplicationError> {
-    let configured = &node.broker.node.settings.raw.ha_master_address;
+    let configured = &node.broker.node.settings.raw_config.ha_master_address;
     if let Some(address) = default_main_address(configured).filter(|address| address != main)
         && let Ok(Some(other)) = peer::fetch_peer_info(&node.client, &address).await
         && peer::at_host_of(configured, &other.ha_address).as_ref() == Some(configured)
@@ -261,8 +261,8 @@ async fn check_ha_master_address(
 async fn align_with_master(
     node: &HaContext,
     main: &str,
-    info: &HaPeerInfo,
-) -> Result<HaStreamStart, ReplicationError> {
+    info: &PeerBrokerReplicationInfo,
+) -> Result<HaStreamStartPosition, ReplicationError> {
     let address = main.to_owned();
     if info.is_undecided() {
         return Err(ReplicationError::MasterUndecided { address });
@@ -278,14 +278,16 @@ async fn align_with_master(
     node.broker
         .ha_client
         .update(|ha_client| ha_client.master_max_offset = Some(info.written_offset));
-    Ok(HaStreamStart::Exactly(node.broker.store.appended_offset()))
+    Ok(HaStreamStartPosition::Exactly(
+        node.broker.store.appended_offset(),
+    ))
 }
 
 /// Prepares this log for the stream of a stock master, whose log cannot be compared.
 async fn align_with_upstream(
     node: &HaContext,
     main: &str,
-) -> Result<HaStreamStart, ReplicationError> {
+) -> Result<HaStreamStartPosition, ReplicationError> {
     let store = &node.broker.store;
     let name = peer::fetch_upstream_config(&node.client, main, "brokerName").await?;
     if let Some(broker_name) = name.filter(|name| name != node.broker.node.name()) {
@@ -306,7 +308,7 @@ async fn align_with_upstream(
     }
     match store.appended_offset() {
         0 => oldest_upstream_position(node, main).await,
-        end => Ok(HaStreamStart::At(end)),
+        end => Ok(HaStreamStartPosition::At(end)),
     }
 }
 
@@ -330,19 +332,19 @@ pub(super) fn record_connection(node: &HaContext, address: &str, native: bool) {
 async fn oldest_upstream_position(
     node: &HaContext,
     main: &str,
-) -> Result<HaStreamStart, ReplicationError> {
+) -> Result<HaStreamStartPosition, ReplicationError> {
     let store = &node.broker.store;
     match peer::fetch_upstream_range(&node.client, main).await? {
         Some((0, end)) if end > 0 => {
             store.append_raw(0, &[0])?;
             store.drive();
-            Ok(HaStreamStart::At(1))
+            Ok(HaStreamStartPosition::At(1))
         }
         Some((min, end)) if min > 0 && end > min => {
             begin_at(store, min).await?;
-            Ok(HaStreamStart::At(min))
+            Ok(HaStreamStartPosition::At(min))
         }
-        _ => Ok(HaStreamStart::LastFile),
+        _ => Ok(HaStreamStartPosition::LastFile),
     }
 }
 
@@ -365,7 +367,7 @@ pub(super) fn check_segment_size(
 pub(super) fn check_identity(
     node: &HaContext,
     address: &str,
-    info: &HaPeerInfo,
+    info: &PeerBrokerReplicationInfo,
 ) -> Result<(), ReplicationError> {
     info.check_group(&node.broker, address)?;
     check_segment_size(&node.broker.store, address, info.segment_size)
@@ -418,7 +420,13 @@ pub(super) async fn wait_persisted(node: &HaContext) -> Result<(), ReplicationEr
     timeout(DRAIN_TIMEOUT, written)
         .await
         .map_err(|_| ReplicationError::WriteTimeout)?;
-    if node.broker.node.settings.raw.ha_slave_ack_after_flush {
+    if node
+        .broker
+        .node
+        .settings
+        .raw_config
+        .ha_slave_ack_after_flush
+    {
         let flushing = Arc::clone(store);
         let flushed =
             spawn_blocking(move || flushing.wait_flushed(flushing.written_offset(), DRAIN_TIMEOUT))
@@ -435,7 +443,7 @@ pub(super) async fn wait_persisted(node: &HaContext) -> Result<(), ReplicationEr
 pub(super) async fn align(
     node: &HaContext,
     address: &str,
-    info: &HaPeerInfo,
+    info: &PeerBrokerReplicationInfo,
 ) -> Result<(), ReplicationError> {
     let store = &node.broker.store;
     let (min, end) = (store.min_phy_offset(), store.written_offset());
@@ -445,13 +453,13 @@ pub(super) async fn align(
     if info.is_empty() {
         node.broker
             .ha_client
-            .update(|ha_client| ha_client.is_master_log_refused = Some(true));
+            .update(|ha_client| ha_client.is_master_log_unrelated = Some(true));
         return Err(ReplicationError::MasterLogEmpty {
             address: address.to_owned(),
             bytes: end - min,
         });
     }
-    let other = RemoteCommitLog {
+    let other = PeerCommitLogChecksumClient {
         client: &node.client,
         address,
     };
@@ -469,7 +477,7 @@ pub(super) async fn align(
         {
             node.broker
                 .ha_client
-                .update(|ha_client| ha_client.is_master_log_refused = Some(true));
+                .update(|ha_client| ha_client.is_master_log_unrelated = Some(true));
             return Err(ReplicationError::UnrelatedLogs {
                 address: address.to_owned(),
                 local: min..end,
@@ -528,7 +536,7 @@ async fn cut_log(node: &HaContext, at: u64) -> Result<(), ReplicationError> {
         failover.distrust().await?;
     }
     let store = Arc::clone(&node.broker.store);
-    peer::EscapedMessages::forget(&node.broker);
+    peer::RemoteEscapedMessageOffsets::forget(&node.broker);
     let (bytes, is_emptied) = (store.written_offset() - at, at == store.min_phy_offset());
     if is_emptied && !node.broker.node.config().namesrv_addr.is_empty() {
         node.broker.metadata_sync.set_filling(true);
@@ -585,7 +593,7 @@ pub(super) async fn watch_end(node: &HaContext, main: Option<&str>, native: bool
 pub(super) async fn copy(
     node: &HaContext,
     stream: &mut MaybeTlsStream,
-    start: HaStreamStart,
+    start: HaStreamStartPosition,
     until: Option<u64>,
 ) -> Result<(), ReplicationError> {
     let broker = &node.broker;
@@ -593,7 +601,7 @@ pub(super) async fn copy(
     let config = broker.node.config();
     let heartbeat = milliseconds(config.ha_send_heartbeat_interval);
     let silence = milliseconds(config.ha_housekeeping_interval);
-    let after_flush = broker.node.settings.raw.ha_slave_ack_after_flush;
+    let after_flush = broker.node.settings.raw_config.ha_slave_ack_after_flush;
     // The position that this slave may acknowledge.
     let has = || {
         if after_flush {
@@ -606,7 +614,7 @@ pub(super) async fn copy(
     let (mut heard_at, mut wrote_at) = (Instant::now(), Instant::now());
     let mut copier = HaStreamAppender::new(node);
     let member = match (node.failover(), start) {
-        (Some(failover), HaStreamStart::Member(own)) => Some((failover, own.epoch)),
+        (Some(failover), HaStreamStartPosition::Member(own)) => Some((failover, own.master_epoch)),
         _ => None,
     };
     let mut reported = has();
@@ -636,7 +644,7 @@ pub(super) async fn copy(
                     }
                     if let Some((failover, epoch)) = member {
                         let may_confirm = failover.member().master_heard(epoch, failover.now());
-                        if let Some(time_ms) = copier.pending_ping.take() {
+                        if let Some(time_ms) = copier.unanswered_ping_time_ms.take() {
                             // The report shows that this slave is alive, also without an echo.
                             say = Some(has());
                             echo = may_confirm.then_some(!time_ms);
@@ -696,35 +704,35 @@ fn milliseconds(value: i32) -> Duration {
 
 /// Appends a master's stream to the store.
 struct HaStreamAppender<'a> {
-    node: &'a HaContext,
+    ha_context: &'a HaContext,
     chunks: HaChunkReader,
     /// Data of this stream has been appended.
     has_appended: bool,
     /// The last [`HaStreamEvent::Confirm`] and [`HaStreamEvent::Ping`] that are not handled yet.
     pending_confirm_offset: Option<u64>,
-    pending_ping: Option<u64>,
+    unanswered_ping_time_ms: Option<u64>,
 }
 
 impl<'a> HaStreamAppender<'a> {
     fn new(node: &'a HaContext) -> Self {
         Self {
-            node,
+            ha_context: node,
             chunks: HaChunkReader::default(),
             has_appended: false,
             pending_confirm_offset: None,
-            pending_ping: None,
+            unanswered_ping_time_ms: None,
         }
     }
 
     /// Handles the bytes of one read. Returns how many bytes of the log were among them.
     async fn take(&mut self, mut input: &[u8]) -> Result<u64, ReplicationError> {
-        let store = &self.node.broker.store;
-        let ha_client = &self.node.broker.ha_client;
+        let store = &self.ha_context.broker.store;
+        let ha_client = &self.ha_context.broker.ha_client;
         let mut bytes_of_log = 0;
         while let Some(piece) = self.chunks.next(&mut input)? {
             match piece {
                 HaStreamEvent::Confirm(position) => self.pending_confirm_offset = Some(position),
-                HaStreamEvent::Ping(time_ms) => self.pending_ping = Some(time_ms),
+                HaStreamEvent::Ping(time_ms) => self.unanswered_ping_time_ms = Some(time_ms),
                 HaStreamEvent::Heartbeat(position) => {
                     let end = store.appended_offset();
                     if end != 0 && position != end {
@@ -762,13 +770,13 @@ impl<'a> HaStreamAppender<'a> {
     }
 
     async fn append(&self, position: u64, bytes: &[u8]) -> Result<(), ReplicationError> {
-        let store = &self.node.broker.store;
+        let store = &self.ha_context.broker.store;
         loop {
             match store.append_raw(position, bytes) {
                 Ok(_) => return Ok(()),
                 Err(PutError::Busy(_)) => {
                     store.drive();
-                    let moved = self.node.ha.growth_notifier.moved_unless(|| false);
+                    let moved = self.ha_context.ha.growth_notifier.moved_unless(|| false);
                     let _ = timeout(BUSY_PAUSE, moved).await;
                 }
                 Err(error) => return Err(error.into()),
@@ -803,13 +811,13 @@ struct HaThroughputMeter {
     bytes: u64,
     /// Received bytes of the last seconds.
     samples: VecDeque<(Instant, u64)>,
-    has_heard_master: bool,
+    has_received_since_publish: bool,
 }
 
 impl HaThroughputMeter {
     fn count(&mut self, node: &HaContext, bytes: u64) {
         self.bytes += bytes;
-        self.has_heard_master = true;
+        self.has_received_since_publish = true;
         if self.samples.is_empty() {
             // The first data is published at once.
             self.tick(node);
@@ -829,7 +837,7 @@ impl HaThroughputMeter {
             self.samples.pop_front();
         }
         let per_second = self.samples.iter().map(|(_, bytes)| bytes).sum();
-        let heard = std::mem::take(&mut self.has_heard_master);
+        let heard = std::mem::take(&mut self.has_received_since_publish);
         let now_ms = node.broker.node.clock.now_ms();
         node.broker.ha_client.update(|ha_client| {
             ha_client.received_bytes += bytes;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use broker_core::delay::delivery::{EscapeBridge, EscapeError, EscapeMessage};
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
-use broker_core::service::NextServiceStep;
-use broker_core::transaction::HalfMessageOffsetAndOrigin;
+use broker_core::service::ServiceNextStepSchedule;
+use broker_core::transaction::HalfMessageAndOriginalOffsets;
 use protocol::message::{property, remove_property};
 
 use super::{BATCH_MESSAGES, GROUP, RETRY_AFTER, TransactionCheckService};
@@ -48,13 +48,13 @@ impl TransactionCheckService {
         &self,
         others: &dyn EscapeBridge,
         is_failing: &mut bool,
-    ) -> NextServiceStep {
+    ) -> ServiceNextStepSchedule {
         if !self.state.half_messages.is_loaded() && !self.read_queues() {
-            return NextServiceStep::Retry(RETRY_AFTER);
+            return ServiceNextStepSchedule::Retry(RETRY_AFTER);
         }
         let Err(reason) = self.send_open(others) else {
             *is_failing = false;
-            return NextServiceStep::After(RETRY_INTERVAL);
+            return ServiceNextStepSchedule::After(RETRY_INTERVAL);
         };
         if !std::mem::replace(is_failing, true) {
             tracing::warn!(
@@ -62,7 +62,7 @@ impl TransactionCheckService {
                 "no other master takes an open half message; it stays here until one does, or until the master is back"
             );
         }
-        NextServiceStep::Retry(RETRY_INTERVAL)
+        ServiceNextStepSchedule::Retry(RETRY_INTERVAL)
     }
 
     /// Sends every open half message once. Returns the first reason why one of them was not taken.
@@ -83,9 +83,9 @@ impl TransactionCheckService {
                     Ok(None) => {
                         tracing::warn!(offset, "an open half message is gone from the log");
                         table.finish(
-                            HalfMessageOffsetAndOrigin {
+                            HalfMessageAndOriginalOffsets {
                                 queue_offset: offset,
-                                origin_offset: offset,
+                                original_queue_offset: offset,
                             },
                             end,
                         );
@@ -101,7 +101,9 @@ impl TransactionCheckService {
             let (halves, unsent): (Vec<_>, Vec<_>) = records
                 .iter()
                 .filter_map(|r| HalfMessage::parse(r))
-                .partition(|half| !is_ended(half) && origins.insert(half.offset.origin_offset));
+                .partition(|half| {
+                    !is_ended(half) && origins.insert(half.offset.original_queue_offset)
+                });
             let messages: Vec<_> = halves.iter().map(outgoing).collect();
             for (half, outcome) in halves.iter().zip(others.send(&messages)) {
                 match outcome {

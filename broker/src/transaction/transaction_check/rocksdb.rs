@@ -42,7 +42,7 @@ impl TransactionCheckService {
         let Ok(Some(open)) = self.open_in_rocksdb(from) else {
             return false;
         };
-        let epoch = self.state.acks.epoch();
+        let epoch = self.state.pending_send_acks.epoch();
         let moved = open.iter().try_for_each(|at| self.move_to_half_queue(*at));
         let is_written = self.state.wait_written(store.appended_offset(), epoch);
         if let Err(error) = moved {

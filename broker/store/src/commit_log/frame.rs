@@ -14,8 +14,9 @@
 //! than the last, terms never decrease, and a frame never crosses a file border, so each file
 //! starts with a frame.
 //!
-//! [`RaftFrameIndex`] and the files `<segment>.frames` can be rebuilt from the log. Only the file
-//! `compacted` cannot: it contains index and term of the last entry that retention deleted.
+//! [`RaftFramePositionIndex`] and the files `<segment>.frames` can be rebuilt from the log. Only
+//! the file `compacted` cannot: it contains index and term of the last entry that retention
+//! deleted.
 
 use std::collections::VecDeque;
 use std::fs::{self, OpenOptions};
@@ -54,7 +55,7 @@ pub struct RaftFrameHeader {
     /// Position of the header in the log.
     pub phy_offset: u64,
     /// Size of header and body.
-    pub len: u32,
+    pub frame_len: u32,
     /// [`RaftFrameHeader::RECORDS`] for messages. All other kinds are defined by the Raft implementation.
     pub kind: u32,
     /// CRC-32 of the body.
@@ -72,20 +73,20 @@ impl RaftFrameHeader {
 
     /// Position after its last byte.
     pub fn end(&self) -> u64 {
-        self.phy_offset + u64::from(self.len)
+        self.phy_offset + u64::from(self.frame_len)
     }
 
     /// Encodes the header.
     pub fn header(&self) -> [u8; FRAME_HEADER] {
         let mut out = [0; FRAME_HEADER];
         out[..4].copy_from_slice(&FRAME_MAGIC.to_be_bytes());
-        out[4..8].copy_from_slice(&self.len.to_be_bytes());
+        out[4..8].copy_from_slice(&self.frame_len.to_be_bytes());
         out[8..16].copy_from_slice(&self.index.to_be_bytes());
         out[16..24].copy_from_slice(&self.term.to_be_bytes());
         out[24..32].copy_from_slice(&self.phy_offset.to_be_bytes());
         out[32..36].copy_from_slice(&self.kind.to_be_bytes());
         out[40..44].copy_from_slice(&self.crc.to_be_bytes());
-        out[44..48].copy_from_slice(&(self.len - FRAME_HEADER as u32).to_be_bytes());
+        out[44..48].copy_from_slice(&(self.frame_len - FRAME_HEADER as u32).to_be_bytes());
         let crc = header_crc(&out);
         out[HEADER_CRC_AT..HEADER_CRC_AT + 4].copy_from_slice(&crc.to_be_bytes());
         out
@@ -106,19 +107,19 @@ impl RaftFrameHeader {
             index: u64_at(8)?,
             term: u64_at(16)?,
             phy_offset: u64_at(24)?,
-            len: u32_at(4)?,
+            frame_len: u32_at(4)?,
             kind: u32_at(32)?,
             crc: u32_at(40)?,
         };
         let true_header = begins_frame(bytes)
-            && frame.len as usize >= FRAME_HEADER
-            && u32_at(44)? == frame.len - FRAME_HEADER as u32;
+            && frame.frame_len as usize >= FRAME_HEADER
+            && u32_at(44)? == frame.frame_len - FRAME_HEADER as u32;
         true_header.then_some(frame)
     }
 
     /// Whether `bytes` are this frame's header and undamaged body.
     pub fn verify(&self, bytes: &[u8]) -> bool {
-        bytes.len() == self.len as usize
+        bytes.len() == self.frame_len as usize
             && Self::parse(bytes) == Some(*self)
             && crc32fast::hash(&bytes[FRAME_HEADER..]) == self.crc
     }
@@ -158,41 +159,41 @@ pub trait RaftFrameAppendHook: Send + Sync {
 }
 
 /// The position of each entry. Everything except `compacted` is a cache of the log's content.
-pub(crate) struct RaftFrameIndex {
-    log: Arc<CommitLogSegments>,
+pub(crate) struct RaftFramePositionIndex {
+    commit_log: Arc<CommitLogSegments>,
     /// Locked while the tables' files or `compacted` are written or removed, so that they match the
     /// tables at that moment. Lock it before `inner`.
-    files: Mutex<RaftCompactionMarkFile>,
-    inner: Mutex<RaftFrameIndexInner>,
+    compaction_point_file: Mutex<RaftCompactionPointFile>,
+    inner: Mutex<RaftFramePositionIndexState>,
 }
 
 #[derive(Default)]
-struct RaftFrameIndexInner {
+struct RaftFramePositionIndexState {
     /// The last entry that is no longer in the log.
     last_compacted: RaftEntryId,
     /// Position of the entry after `last_compacted`.
-    start_phy_offset: u64,
-    last: RaftEntryId,
-    segments: VecDeque<SegmentRaftFrameIndex>,
-    recent: VecDeque<RaftFrameHeader>,
+    first_entry_phy_offset: u64,
+    last_entry: RaftEntryId,
+    segments: VecDeque<RaftFramePositionsInSegment>,
+    recent_headers: VecDeque<RaftFrameHeader>,
 }
 
-struct SegmentRaftFrameIndex {
+struct RaftFramePositionsInSegment {
     base_offset: u64,
-    first: RaftEntryId,
+    first_entry: RaftEntryId,
     /// Start of each frame, relative to `base_offset`. Always loaded for the last segment, for
     /// others only while needed.
-    offsets: Option<Vec<u32>>,
+    relative_frame_offsets: Option<Vec<u32>>,
     /// How many of them are saved in the file.
-    saved_count: usize,
-    count: usize,
+    saved_frame_count: usize,
+    frame_count: usize,
 }
 
 /// Prepares the log before recovery: completes deletions that `compacted` announced before a crash,
 /// and sets the start position of an empty log.
-pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionMarkFile, StoreError> {
-    let file = RaftCompactionMarkFile::open(log.dir())?;
-    let (compacted, position) = (file.last_compacted, file.next_phy_offset);
+pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionPointFile, StoreError> {
+    let file = RaftCompactionPointFile::open(log.dir())?;
+    let (compacted, position) = (file.last_compacted, file.first_retained_phy_offset);
     let bases: Vec<u64> = log.all().iter().map(|s| s.base_offset).collect();
     let mut begins = Vec::new();
     for base in bases {
@@ -237,19 +238,19 @@ pub(crate) fn unpadded_end(log: &CommitLogSegments, end: u64) -> Result<u64, Sto
     Ok(frame_at(log, last)?.map_or(end, |f| f.end()))
 }
 
-impl RaftFrameIndex {
+impl RaftFramePositionIndex {
     /// Opens the table of a log that ends at `end`, which must be the end of a frame.
     pub(crate) fn open(
         log: Arc<CommitLogSegments>,
-        file: RaftCompactionMarkFile,
+        file: RaftCompactionPointFile,
         end: u64,
     ) -> Result<Self, StoreError> {
         let last_compacted = file.last_compacted;
-        let mut inner = RaftFrameIndexInner {
+        let mut inner = RaftFramePositionIndexState {
             last_compacted,
-            start_phy_offset: log.min_offset(),
-            last: last_compacted,
-            ..RaftFrameIndexInner::default()
+            first_entry_phy_offset: log.min_offset(),
+            last_entry: last_compacted,
+            ..RaftFramePositionIndexState::default()
         };
         let bases: Vec<u64> = log
             .all()
@@ -264,21 +265,21 @@ impl RaftFrameIndex {
                     log.dir().join(file_name(base_offset)).display()
                 ))
             })?;
-            inner.segments.push_back(SegmentRaftFrameIndex {
+            inner.segments.push_back(RaftFramePositionsInSegment {
                 base_offset,
-                first: RaftEntryId {
+                first_entry: RaftEntryId {
                     index: first.index,
                     term: first.term,
                 },
-                offsets: None,
-                saved_count: 0,
-                count: 0,
+                relative_frame_offsets: None,
+                saved_frame_count: 0,
+                frame_count: 0,
             });
         }
         for i in 1..inner.segments.len() {
             let (before, after) = (
-                inner.segments[i - 1].first.index,
-                inner.segments[i].first.index,
+                inner.segments[i - 1].first_entry.index,
+                inner.segments[i].first_entry.index,
             );
             if after <= before {
                 return Err(StoreError::Damaged(format!(
@@ -286,18 +287,23 @@ impl RaftFrameIndex {
                     file_name(inner.segments[i].base_offset)
                 )));
             }
-            inner.segments[i - 1].count = (after - before) as usize;
+            inner.segments[i - 1].frame_count = (after - before) as usize;
         }
         if let Some(first) = inner.segments.front()
-            && first.first.index != last_compacted.index + 1
+            && first.first_entry.index != last_compacted.index + 1
         {
             return Err(StoreError::Damaged(format!(
                 "the log starts with entry {}, but entries were deleted only up to {}",
-                first.first.index, last_compacted.index
+                first.first_entry.index, last_compacted.index
             )));
         }
         if let Some(segment) = inner.segments.back_mut() {
-            let (offsets, saved) = load(&log, segment.base_offset, segment.first.index, Some(end))?;
+            let (offsets, saved) = load(
+                &log,
+                segment.base_offset,
+                segment.first_entry.index,
+                Some(end),
+            )?;
             let last_at = segment.base_offset + u64::from(offsets.last().copied().unwrap_or(0));
             let last = frame_at(&log, last_at)?
                 .filter(|f| {
@@ -305,68 +311,68 @@ impl RaftFrameIndex {
                         || (f.end() < end && end == segment.base_offset + log.segment_size())
                 })
                 .ok_or_else(|| StoreError::Damaged(format!("no entry ends at {end}")))?;
-            inner.last = RaftEntryId {
+            inner.last_entry = RaftEntryId {
                 index: last.index,
                 term: last.term,
             };
-            segment.count = offsets.len();
-            segment.saved_count = saved;
-            segment.offsets = Some(offsets);
+            segment.frame_count = offsets.len();
+            segment.saved_frame_count = saved;
+            segment.relative_frame_offsets = Some(offsets);
         }
         Ok(Self {
-            log,
-            files: Mutex::new(file),
+            commit_log: log,
+            compaction_point_file: Mutex::new(file),
             inner: Mutex::new(inner),
         })
     }
 
     /// Index and term of the last entry.
     pub(crate) fn last(&self) -> RaftEntryId {
-        self.inner.lock().last
+        self.inner.lock().last_entry
     }
 
     /// Index and term of the last entry that was deleted by retention or replaced by a snapshot,
     /// and the position of the next one. The log itself may still begin at an earlier position,
-    /// because [`RaftFrameIndex::compact`] runs before the file is deleted.
+    /// because [`RaftFramePositionIndex::compact`] runs before the file is deleted.
     pub(crate) fn start(&self) -> (RaftEntryId, u64) {
         let inner = self.inner.lock();
-        (inner.last_compacted, inner.start_phy_offset)
+        (inner.last_compacted, inner.first_entry_phy_offset)
     }
 
     /// Adds a frame that was just appended. Called under the append lock.
     pub(crate) fn push(&self, frame: RaftFrameHeader) {
         let mut inner = self.inner.lock();
-        debug_assert_eq!(frame.index, inner.last.index + 1);
+        debug_assert_eq!(frame.index, inner.last_entry.index + 1);
         let id = RaftEntryId {
             index: frame.index,
             term: frame.term,
         };
-        let base_offset = frame.phy_offset - frame.phy_offset % self.log.segment_size();
+        let base_offset = frame.phy_offset - frame.phy_offset % self.commit_log.segment_size();
         if inner
             .segments
             .back()
             .is_none_or(|s| s.base_offset != base_offset)
         {
-            inner.segments.push_back(SegmentRaftFrameIndex {
+            inner.segments.push_back(RaftFramePositionsInSegment {
                 base_offset,
-                first: id,
-                offsets: Some(Vec::new()),
-                saved_count: 0,
-                count: 0,
+                first_entry: id,
+                relative_frame_offsets: Some(Vec::new()),
+                saved_frame_count: 0,
+                frame_count: 0,
             });
         }
         if let Some(segment) = inner.segments.back_mut() {
-            segment.count += 1;
+            segment.frame_count += 1;
             segment
-                .offsets
+                .relative_frame_offsets
                 .get_or_insert_default()
                 .push((frame.phy_offset - base_offset) as u32);
         }
-        inner.last = id;
-        if inner.recent.len() == RECENT_FRAMES {
-            inner.recent.pop_front();
+        inner.last_entry = id;
+        if inner.recent_headers.len() == RECENT_FRAMES {
+            inner.recent_headers.pop_front();
         }
-        inner.recent.push_back(frame);
+        inner.recent_headers.push_back(frame);
     }
 
     /// Removes all frames at or after `position`. `read` returns the header at a position.
@@ -375,14 +381,14 @@ impl RaftFrameIndex {
         position: u64,
         read: impl Fn(u64) -> Result<Option<RaftFrameHeader>, StoreError>,
     ) -> Result<(), StoreError> {
-        let _files = self.files.lock();
+        let _files = self.compaction_point_file.lock();
         let mut inner = self.inner.lock();
         while inner
-            .recent
+            .recent_headers
             .back()
             .is_some_and(|f| f.phy_offset >= position)
         {
-            inner.recent.pop_back();
+            inner.recent_headers.pop_back();
         }
         while inner
             .segments
@@ -397,25 +403,25 @@ impl RaftFrameIndex {
             self.loaded(&mut inner, last, Some(position))?;
             let segment = &mut inner.segments[last];
             let base = segment.base_offset;
-            if let Some(offsets) = &mut segment.offsets {
+            if let Some(offsets) = &mut segment.relative_frame_offsets {
                 let keep = offsets.partition_point(|o| base + u64::from(*o) < position);
                 offsets.truncate(keep);
-                segment.count = keep;
-                if segment.saved_count > keep {
-                    segment.saved_count = 0;
+                segment.frame_count = keep;
+                if segment.saved_frame_count > keep {
+                    segment.saved_frame_count = 0;
                     remove(&self.sidecar(base))?;
                 }
             }
         }
-        inner.last = match inner.segments.back() {
+        inner.last_entry = match inner.segments.back() {
             None => inner.last_compacted,
             Some(segment) => {
                 let at = segment
-                    .offsets
+                    .relative_frame_offsets
                     .as_ref()
                     .and_then(|o| o.last())
                     .map_or(segment.base_offset, |o| segment.base_offset + u64::from(*o));
-                let frame = match inner.recent.back() {
+                let frame = match inner.recent_headers.back() {
                     Some(recent) if recent.phy_offset == at => *recent,
                     _ => read(at)?.ok_or_else(|| {
                         StoreError::Damaged(format!("no entry starts at {at} of the log"))
@@ -433,42 +439,44 @@ impl RaftFrameIndex {
     /// Saves that the log continues after `entry`, at `position`, and empties the table. Call it
     /// before the log is cut, so that no reader misses an entry that does not count as compacted.
     pub(crate) fn start_after(&self, entry: RaftEntryId, position: u64) -> Result<(), StoreError> {
-        let mut files = self.files.lock();
+        let mut files = self.compaction_point_file.lock();
         files.save(entry, position)?;
         let mut inner = self.inner.lock();
         for segment in std::mem::take(&mut inner.segments) {
             remove(&self.sidecar(segment.base_offset))?;
         }
-        inner.recent.clear();
-        (inner.last_compacted, inner.start_phy_offset) = (entry, position);
-        inner.last = entry;
+        inner.recent_headers.clear();
+        (inner.last_compacted, inner.first_entry_phy_offset) = (entry, position);
+        inner.last_entry = entry;
         Ok(())
     }
 
     /// Returns the position of an entry, or the frame itself if it is one of the newest.
     fn locate(&self, index: u64) -> Result<Option<Result<RaftFrameHeader, u64>>, StoreError> {
         let mut inner = self.inner.lock();
-        if index <= inner.last_compacted.index || index > inner.last.index {
+        if index <= inner.last_compacted.index || index > inner.last_entry.index {
             return Ok(None);
         }
-        if let Some(first) = inner.recent.front()
+        if let Some(first) = inner.recent_headers.front()
             && index >= first.index
         {
             return Ok(inner
-                .recent
+                .recent_headers
                 .get((index - first.index) as usize)
                 .copied()
                 .map(Ok));
         }
-        let at = inner.segments.partition_point(|s| s.first.index <= index);
+        let at = inner
+            .segments
+            .partition_point(|s| s.first_entry.index <= index);
         let Some(at) = at.checked_sub(1) else {
             return Ok(None);
         };
         self.loaded(&mut inner, at, None)?;
         let segment = &inner.segments[at];
-        let nth = (index - segment.first.index) as usize;
+        let nth = (index - segment.first_entry.index) as usize;
         Ok(segment
-            .offsets
+            .relative_frame_offsets
             .as_ref()
             .and_then(|o| o.get(nth))
             .map(|o| Err(segment.base_offset + u64::from(*o))))
@@ -509,13 +517,18 @@ impl RaftFrameIndex {
             if index == inner.last_compacted.index {
                 return Ok(Some(inner.last_compacted.term));
             }
-            if index == inner.last.index {
-                return Ok(Some(inner.last.term));
+            if index == inner.last_entry.index {
+                return Ok(Some(inner.last_entry.term));
             }
-            let at = inner.segments.partition_point(|s| s.first.index <= index);
+            let at = inner
+                .segments
+                .partition_point(|s| s.first_entry.index <= index);
             if let Some(segment) = at.checked_sub(1).and_then(|at| inner.segments.get(at)) {
-                let next = inner.segments.get(at).map_or(inner.last, |s| s.first);
-                if next.term == segment.first.term && index <= next.index {
+                let next = inner
+                    .segments
+                    .get(at)
+                    .map_or(inner.last_entry, |s| s.first_entry);
+                if next.term == segment.first_entry.term && index <= next.index {
                     return Ok(Some(next.term));
                 }
             }
@@ -534,7 +547,8 @@ impl RaftFrameIndex {
             let inner = self.inner.lock();
             let first = inner.segments.front()?;
             let next = inner.segments.get(1)?;
-            (first.base_offset == self.log.min_offset()).then_some((next.first, next.base_offset))
+            (first.base_offset == self.commit_log.min_offset())
+                .then_some((next.first_entry, next.base_offset))
         };
         let Some((next, base)) = second() else {
             return Ok(false);
@@ -546,19 +560,23 @@ impl RaftFrameIndex {
             index: next.index - 1,
             term,
         };
-        let mut files = self.files.lock();
+        let mut files = self.compaction_point_file.lock();
         if second() != Some((next, base)) {
             // The log was cut or replaced meanwhile.
             return Ok(false);
         }
         files.save(entry, base)?;
         let mut inner = self.inner.lock();
-        (inner.last_compacted, inner.start_phy_offset) = (entry, base);
+        (inner.last_compacted, inner.first_entry_phy_offset) = (entry, base);
         if let Some(gone) = inner.segments.pop_front() {
             remove(&self.sidecar(gone.base_offset))?;
         }
-        while inner.recent.front().is_some_and(|f| f.index <= entry.index) {
-            inner.recent.pop_front();
+        while inner
+            .recent_headers
+            .front()
+            .is_some_and(|f| f.index <= entry.index)
+        {
+            inner.recent_headers.pop_front();
         }
         Ok(true)
     }
@@ -566,21 +584,21 @@ impl RaftFrameIndex {
     /// Saves new entries of the tables. They are not synced, because they can be rebuilt from the
     /// log.
     pub(crate) fn save(&self) -> Result<(), StoreError> {
-        let _files = self.files.lock();
+        let _files = self.compaction_point_file.lock();
         let mut work = Vec::new();
         {
             let inner = self.inner.lock();
             for segment in &inner.segments {
-                if let Some(offsets) = &segment.offsets
-                    && offsets.len() > segment.saved_count
+                if let Some(offsets) = &segment.relative_frame_offsets
+                    && offsets.len() > segment.saved_frame_count
                 {
-                    let bytes: Vec<u8> = offsets[segment.saved_count..]
+                    let bytes: Vec<u8> = offsets[segment.saved_frame_count..]
                         .iter()
                         .flat_map(|o| o.to_be_bytes())
                         .collect();
                     work.push((
                         segment.base_offset,
-                        segment.saved_count,
+                        segment.saved_frame_count,
                         offsets.len(),
                         bytes,
                     ));
@@ -600,7 +618,7 @@ impl RaftFrameIndex {
             write().map_err(|e| StoreError::io("write", &path, e))?;
             let mut inner = self.inner.lock();
             if let Some(segment) = inner.segments.iter_mut().find(|s| s.base_offset == base) {
-                segment.saved_count = to;
+                segment.saved_frame_count = to;
             }
         }
         let mut inner = self.inner.lock();
@@ -608,18 +626,18 @@ impl RaftFrameIndex {
         let mut loaded = inner
             .segments
             .iter()
-            .filter(|s| s.offsets.is_some())
+            .filter(|s| s.relative_frame_offsets.is_some())
             .count();
         for segment in inner.segments.range_mut(..last) {
             if loaded <= LOADED_SEGMENTS + 1 {
                 break;
             }
             let saved = segment
-                .offsets
+                .relative_frame_offsets
                 .as_ref()
-                .is_some_and(|o| o.len() == segment.saved_count);
+                .is_some_and(|o| o.len() == segment.saved_frame_count);
             if saved {
-                segment.offsets = None;
+                segment.relative_frame_offsets = None;
                 loaded -= 1;
             }
         }
@@ -628,34 +646,44 @@ impl RaftFrameIndex {
 
     fn loaded(
         &self,
-        inner: &mut RaftFrameIndexInner,
+        inner: &mut RaftFramePositionIndexState,
         at: usize,
         end: Option<u64>,
     ) -> Result<(), StoreError> {
         let segment = &mut inner.segments[at];
-        if segment.offsets.is_none() {
-            let (offsets, saved) = load(&self.log, segment.base_offset, segment.first.index, end)?;
-            segment.saved_count = saved;
-            segment.count = offsets.len();
-            segment.offsets = Some(offsets);
+        if segment.relative_frame_offsets.is_none() {
+            let (offsets, saved) = load(
+                &self.commit_log,
+                segment.base_offset,
+                segment.first_entry.index,
+                end,
+            )?;
+            segment.saved_frame_count = saved;
+            segment.frame_count = offsets.len();
+            segment.relative_frame_offsets = Some(offsets);
         }
         Ok(())
     }
 
     fn remove_sidecars(&self) -> Result<(), StoreError> {
-        let _files = self.files.lock();
+        let _files = self.compaction_point_file.lock();
         let mut inner = self.inner.lock();
         let last = inner.segments.len().saturating_sub(1);
         for segment in inner.segments.range_mut(..last) {
-            segment.offsets = None;
-            segment.saved_count = 0;
-            remove(&self.log.dir().join(sidecar_name(segment.base_offset)))?;
+            segment.relative_frame_offsets = None;
+            segment.saved_frame_count = 0;
+            remove(
+                &self
+                    .commit_log
+                    .dir()
+                    .join(sidecar_name(segment.base_offset)),
+            )?;
         }
         Ok(())
     }
 
     fn sidecar(&self, base: u64) -> PathBuf {
-        self.log.dir().join(sidecar_name(base))
+        self.commit_log.dir().join(sidecar_name(base))
     }
 }
 
@@ -770,16 +798,16 @@ pub(crate) fn write_compacted_mark(
 
 /// The file `compacted`, which says which entries were deleted. It must be written before files are
 /// deleted, so it is a [`DoubleBufferedFile`], which can be written on a full disk.
-pub(crate) struct RaftCompactionMarkFile {
+pub(crate) struct RaftCompactionPointFile {
     path: PathBuf,
     file: DoubleBufferedFile,
     /// The last deleted entry.
     last_compacted: RaftEntryId,
     /// Start position of the entry after it.
-    next_phy_offset: u64,
+    first_retained_phy_offset: u64,
 }
 
-impl RaftCompactionMarkFile {
+impl RaftCompactionPointFile {
     fn open(dir: &Path) -> Result<Self, StoreError> {
         let path = dir.join(COMPACTED_FILE);
         let (last_compacted, next_phy_offset) = match DoubleBufferedFile::read(&path) {
@@ -793,7 +821,7 @@ impl RaftCompactionMarkFile {
             file: DoubleBufferedFile::new(path.clone()),
             path,
             last_compacted,
-            next_phy_offset,
+            first_retained_phy_offset: next_phy_offset,
         };
         // Save it again, because the last process may have failed to sync it.
         compacted.save(last_compacted, next_phy_offset)?;
@@ -814,7 +842,7 @@ impl RaftCompactionMarkFile {
         self.file
             .save(&encode_compacted(entry, position))
             .map_err(|e| StoreError::io("write", &self.path, e))?;
-        (self.last_compacted, self.next_phy_offset) = (entry, position);
+        (self.last_compacted, self.first_retained_phy_offset) = (entry, position);
         Ok(())
     }
 }
@@ -828,7 +856,7 @@ mod tests {
             index: 7,
             term: 3,
             phy_offset: 4096,
-            len: 53,
+            frame_len: 53,
             kind: RaftFrameHeader::RECORDS,
             crc: crc32fast::hash(b"hello"),
         }

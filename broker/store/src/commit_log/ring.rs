@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 pub(crate) use crate::sync::CHUNK;
 use crate::sync::{Arc, AtomicU64, AtomicUsize, Ordering, RwLock, UnsafeSharedBuffer};
 
-pub(crate) struct CommitLogRingChunk {
+pub(crate) struct CommitLogTailCacheChunk {
     base_offset: u64,
     /// First position in this chunk. It differs from `base_offset` if the log started or was cut
     /// inside the chunk.
@@ -24,7 +24,7 @@ pub(crate) struct CommitLogRingChunk {
     readable_len: AtomicUsize,
 }
 
-impl CommitLogRingChunk {
+impl CommitLogTailCacheChunk {
     fn new(base_offset: u64, first_valid_offset: u64, bytes: Option<UnsafeSharedBuffer>) -> Self {
         let bytes = bytes.unwrap_or_else(|| UnsafeSharedBuffer::zeroed(CHUNK));
         Self {
@@ -65,20 +65,20 @@ impl CommitLogRingChunk {
     }
 }
 
-pub(crate) struct CommitLogTailRing {
-    chunks: RwLock<VecDeque<Arc<CommitLogRingChunk>>>,
+pub(crate) struct CommitLogTailCache {
+    chunks: RwLock<VecDeque<Arc<CommitLogTailCacheChunk>>>,
     max_chunks: usize,
     min_offset: AtomicU64,
 }
 
 /// The end of the ring, where the next bytes go. Protected by the append lock.
-pub(crate) struct CommitLogRingWriter {
-    chunk: Arc<CommitLogRingChunk>,
-    pub(crate) position: u64,
+pub(crate) struct CommitLogTailCacheWriter {
+    chunk: Arc<CommitLogTailCacheChunk>,
+    pub(crate) next_phy_offset: u64,
 }
 
-impl CommitLogTailRing {
-    pub(crate) fn new(bytes: usize, position: u64) -> (Self, CommitLogRingWriter) {
+impl CommitLogTailCache {
+    pub(crate) fn new(bytes: usize, position: u64) -> (Self, CommitLogTailCacheWriter) {
         let max_chunks = bytes.div_ceil(CHUNK).max(2);
         let ring = Self {
             chunks: RwLock::new(VecDeque::with_capacity(max_chunks)),
@@ -90,19 +90,22 @@ impl CommitLogTailRing {
     }
 
     /// Empties the ring. The log continues at `position`.
-    pub(crate) fn reset(&self, position: u64) -> CommitLogRingWriter {
+    pub(crate) fn reset(&self, position: u64) -> CommitLogTailCacheWriter {
         let base = position - position % CHUNK as u64;
-        let chunk = Arc::new(CommitLogRingChunk::new(base, position, None));
+        let chunk = Arc::new(CommitLogTailCacheChunk::new(base, position, None));
         let mut chunks = self.chunks.write();
         chunks.clear();
         chunks.push_back(chunk.clone());
         self.min_offset.store(position, Ordering::Release);
-        CommitLogRingWriter { chunk, position }
+        CommitLogTailCacheWriter {
+            chunk,
+            next_phy_offset: position,
+        }
     }
 
     /// Removes everything from `position` on. The log continues there. Chunks that readers hold do
     /// not change.
-    pub(crate) fn truncate(&self, position: u64) -> CommitLogRingWriter {
+    pub(crate) fn truncate(&self, position: u64) -> CommitLogTailCacheWriter {
         let mut chunks = self.chunks.write();
         while chunks
             .back()
@@ -116,15 +119,21 @@ impl CommitLogTailRing {
         {
             Some(last) => {
                 let chunk = if position < last.end() {
-                    let shorter =
-                        CommitLogRingChunk::new(last.base_offset, last.first_valid_offset, None);
+                    let shorter = CommitLogTailCacheChunk::new(
+                        last.base_offset,
+                        last.first_valid_offset,
+                        None,
+                    );
                     shorter.push(last.slice(last.first_valid_offset, position));
                     Arc::new(shorter)
                 } else {
                     last
                 };
                 chunks.push_back(chunk.clone());
-                CommitLogRingWriter { chunk, position }
+                CommitLogTailCacheWriter {
+                    chunk,
+                    next_phy_offset: position,
+                }
             }
             None => {
                 drop(chunks);
@@ -150,18 +159,18 @@ impl CommitLogTailRing {
 
     /// Appends bytes. Call it only under the append lock, and only within `capacity` above the
     /// written position.
-    pub(crate) fn push(&self, tail: &mut CommitLogRingWriter, mut bytes: &[u8]) {
+    pub(crate) fn push(&self, tail: &mut CommitLogTailCacheWriter, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            if tail.position == tail.chunk.end() {
-                tail.chunk = self.grow(tail.position);
+            if tail.next_phy_offset == tail.chunk.end() {
+                tail.chunk = self.grow(tail.next_phy_offset);
             }
             let n = tail.chunk.push(bytes);
-            tail.position += n as u64;
+            tail.next_phy_offset += n as u64;
             bytes = &bytes[n..];
         }
     }
 
-    fn grow(&self, base: u64) -> Arc<CommitLogRingChunk> {
+    fn grow(&self, base: u64) -> Arc<CommitLogTailCacheChunk> {
         let mut chunks = self.chunks.write();
         let recycled = if chunks.len() >= self.max_chunks {
             chunks
@@ -171,7 +180,7 @@ impl CommitLogTailRing {
         } else {
             None
         };
-        let chunk = Arc::new(CommitLogRingChunk::new(base, base, recycled));
+        let chunk = Arc::new(CommitLogTailCacheChunk::new(base, base, recycled));
         chunks.push_back(chunk.clone());
         if let Some(first) = chunks.front() {
             self.min_offset
@@ -180,7 +189,7 @@ impl CommitLogTailRing {
         chunk
     }
 
-    pub(crate) fn chunk_at(&self, position: u64) -> Option<Arc<CommitLogRingChunk>> {
+    pub(crate) fn chunk_at(&self, position: u64) -> Option<Arc<CommitLogTailCacheChunk>> {
         let chunks = self.chunks.read();
         let first = chunks.front()?;
         if position < first.first_valid_offset {
@@ -191,8 +200,8 @@ impl CommitLogTailRing {
             .cloned()
     }
 
-    pub(crate) fn cursor(&self) -> CommitLogRingCursor<'_> {
-        CommitLogRingCursor {
+    pub(crate) fn cursor(&self) -> CommitLogTailCacheReader<'_> {
+        CommitLogTailCacheReader {
             ring: self,
             chunk: None,
         }
@@ -200,12 +209,12 @@ impl CommitLogTailRing {
 }
 
 /// Reads from the ring and keeps the last chunk for the next read.
-pub(crate) struct CommitLogRingCursor<'a> {
-    ring: &'a CommitLogTailRing,
-    chunk: Option<Arc<CommitLogRingChunk>>,
+pub(crate) struct CommitLogTailCacheReader<'a> {
+    ring: &'a CommitLogTailCache,
+    chunk: Option<Arc<CommitLogTailCacheChunk>>,
 }
 
-impl CommitLogRingCursor<'_> {
+impl CommitLogTailCacheReader<'_> {
     /// Passes the bytes of `from..to` to `take` in pieces. Returns false if some of them are not in
     /// memory; some pieces may have been passed already.
     pub(crate) fn read(&mut self, mut from: u64, to: u64, mut take: impl FnMut(&[u8])) -> bool {
@@ -231,7 +240,7 @@ impl CommitLogRingCursor<'_> {
     }
 
     /// The chunks that contain `from..to`, for one vectored write.
-    pub(crate) fn chunks(&self, from: u64, to: u64) -> Vec<Arc<CommitLogRingChunk>> {
+    pub(crate) fn chunks(&self, from: u64, to: u64) -> Vec<Arc<CommitLogTailCacheChunk>> {
         let chunks = self.ring.chunks.read();
         chunks
             .iter()

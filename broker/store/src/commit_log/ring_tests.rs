@@ -1,9 +1,9 @@
 //! These tests are in their own file, because `tests/interleavings` compiles the ring with other
 //! synchronization types.
 
-use crate::commit_log::ring::{CHUNK, CommitLogTailRing};
+use crate::commit_log::ring::{CHUNK, CommitLogTailCache};
 
-fn read(ring: &CommitLogTailRing, from: u64, to: u64) -> Option<Vec<u8>> {
+fn read(ring: &CommitLogTailCache, from: u64, to: u64) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     ring.cursor()
         .read(from, to, |piece| out.extend_from_slice(piece))
@@ -13,7 +13,7 @@ fn read(ring: &CommitLogTailRing, from: u64, to: u64) -> Option<Vec<u8>> {
 #[test]
 fn bytes_come_back_across_chunks_until_they_are_pushed_out() {
     let start = 3 * CHUNK as u64 - 10;
-    let (ring, mut tail) = CommitLogTailRing::new(2 * CHUNK, start);
+    let (ring, mut tail) = CommitLogTailCache::new(2 * CHUNK, start);
     ring.push(&mut tail, b"0123456789abcdef");
     assert_eq!(read(&ring, start, start + 16).unwrap(), b"0123456789abcdef");
     assert_eq!(read(&ring, start + 8, start + 12).unwrap(), b"89ab");
@@ -25,13 +25,13 @@ fn bytes_come_back_across_chunks_until_they_are_pushed_out() {
     assert_eq!(read(&ring, start, start + 4), None);
     assert_eq!(kept.slice(start, start + 4), b"0123");
     assert_eq!(read(&ring, start + 10, start + 16).unwrap(), b"abcdef");
-    assert_eq!(tail.position, start + 16 + CHUNK as u64);
+    assert_eq!(tail.next_phy_offset, start + 16 + CHUNK as u64);
 }
 
 #[test]
 fn what_is_cut_is_gone_and_what_stays_can_be_read_on() {
     let start = CHUNK as u64 - 8;
-    let (ring, mut tail) = CommitLogTailRing::new(4 * CHUNK, start);
+    let (ring, mut tail) = CommitLogTailCache::new(4 * CHUNK, start);
     ring.push(&mut tail, b"0123456789");
     let held = ring.chunk_at(start).unwrap();
     let mut tail = ring.truncate(start + 4);
@@ -44,6 +44,6 @@ fn what_is_cut_is_gone_and_what_stays_can_be_read_on() {
     ring.push(&mut tail, b"xy");
     assert_eq!(read(&ring, start, start + 10).unwrap(), b"0123abcdxy");
     let tail = ring.truncate(start);
-    assert_eq!((tail.position, ring.min_offset()), (start, start));
+    assert_eq!((tail.next_phy_offset, ring.min_offset()), (start, start));
     assert_eq!(read(&ring, start, start + 1), None);
 }

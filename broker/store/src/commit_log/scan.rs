@@ -2,7 +2,7 @@
 
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, begins_frame, frame_at};
 use crate::commit_log::record;
-use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedCommitLogRecord, StoredRecord};
+use crate::commit_log::record::{CommitLogRecordPeekResult, END_FILE_MIN_BLANK, StoredRecord};
 use crate::commit_log::segment::CommitLogSegments;
 use crate::error::StoreError;
 
@@ -21,7 +21,7 @@ pub(crate) fn scan(
     mut visit: impl FnMut(u64, &StoredRecord<'_>, &[u8]) -> Result<(), StoreError>,
 ) -> Result<u64, StoreError> {
     let mut position = from;
-    let mut window = CommitLogScanWindow {
+    let mut window = CommitLogScanBuffer {
         log,
         bytes: Vec::new(),
         base_offset: from,
@@ -56,8 +56,8 @@ pub(crate) fn scan(
             continue;
         }
         match record::peek(head) {
-            PeekedCommitLogRecord::Blank { size } if size == rest => position += rest as u64,
-            PeekedCommitLogRecord::Record { size } if size <= rest => {
+            CommitLogRecordPeekResult::Blank { size } if size == rest => position += rest as u64,
+            CommitLogRecordPeekResult::Record { size } if size <= rest => {
                 let bytes = window.get(position, size)?;
                 let record = bytes.and_then(|bytes| StoredRecord::parse(bytes, true));
                 let record = record.filter(|r| r.phy_offset == position);
@@ -117,7 +117,8 @@ fn next_after_corruption(
         let heads = buffer[..n].windows(END_FILE_MIN_BLANK as usize);
         for (i, head) in heads.enumerate() {
             let at = from + i as u64;
-            if record::peek(head) != PeekedCommitLogRecord::Nothing && is_valid_scan_start(log, at)?
+            if record::peek(head) != CommitLogRecordPeekResult::Nothing
+                && is_valid_scan_start(log, at)?
             {
                 tracing::error!(path = %segment.path.display(), from = position, to = at, "a part of the commit log is damaged, skipping its messages");
                 return Ok(Some(at));
@@ -133,24 +134,25 @@ fn next_after_corruption(
 }
 
 /// The part of the log that a scan has in memory.
-struct CommitLogScanWindow<'a> {
+struct CommitLogScanBuffer<'a> {
     log: &'a CommitLogSegments,
     bytes: Vec<u8>,
     base_offset: u64,
     filled_len: usize,
 }
 
-impl CommitLogScanWindow<'_> {
+impl CommitLogScanBuffer<'_> {
     /// Returns the frame at `position` if it is complete and its body has the right CRC.
     fn frame(&mut self, position: u64, rest: usize) -> Result<Option<RaftFrameHeader>, StoreError> {
         let header = self
             .get(position, FRAME_HEADER)?
             .and_then(RaftFrameHeader::parse);
-        let Some(frame) = header.filter(|f| f.phy_offset == position && f.len as usize <= rest)
+        let Some(frame) =
+            header.filter(|f| f.phy_offset == position && f.frame_len as usize <= rest)
         else {
             return Ok(None);
         };
-        let bytes = self.get(position, frame.len as usize)?;
+        let bytes = self.get(position, frame.frame_len as usize)?;
         Ok(bytes.filter(|b| frame.verify(b)).map(|_| frame))
     }
 
@@ -186,18 +188,19 @@ pub(crate) fn is_valid_scan_start(
     let mut buffer = vec![0; 8];
     let n = log.read(position, &mut buffer).map_err(io)?;
     if begins_frame(&buffer[..n]) {
-        let Some(frame) = frame_at(log, position)?.filter(|f| u64::from(f.len) <= rest) else {
+        let Some(frame) = frame_at(log, position)?.filter(|f| u64::from(f.frame_len) <= rest)
+        else {
             return Ok(false);
         };
-        buffer.resize(frame.len as usize, 0);
+        buffer.resize(frame.frame_len as usize, 0);
         let n = log.read(position, &mut buffer).map_err(io)?;
         return Ok(frame.verify(&buffer[..n]));
     }
     match record::peek(&buffer[..n]) {
-        PeekedCommitLogRecord::Blank { size } if size as u64 == rest => {
+        CommitLogRecordPeekResult::Blank { size } if size as u64 == rest => {
             is_valid_scan_start(log, segment.end())
         }
-        PeekedCommitLogRecord::Record { size } if size as u64 <= rest => {
+        CommitLogRecordPeekResult::Record { size } if size as u64 <= rest => {
             buffer.resize(size, 0);
             let n = log.read(position, &mut buffer).map_err(io)?;
             Ok(n == size

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use runtime::sync::{Mutex, RwLock};
 
 use crate::commit_log::record::blank;
-use crate::error::{ReadErrorReporter, StoreError};
+use crate::error::{StoreError, ThrottledReadErrorLogger};
 use crate::fs::disk::{Disk, read_full_at, write_all_at, zero_from};
 
 /// The page cache stores a file in pages of this size, or in larger ones of up to `LARGEST_PIECE`,
@@ -95,15 +95,15 @@ pub(crate) struct CommitLogSegments {
     dir: PathBuf,
     segment_size: u64,
     disk: Arc<dyn Disk>,
-    list: RwLock<Vec<Arc<CommitLogSegment>>>,
+    segments: RwLock<Vec<Arc<CommitLogSegment>>>,
     create_lock: Mutex<()>,
     min_offset: AtomicU64,
     /// The log is known to reach this position. Invalid data below it is damage, not the end of the
     /// log.
     known_end_offset: AtomicU64,
     /// Whether the system reads ahead in these files.
-    read_ahead: AtomicBool,
-    pub(crate) read_errors: ReadErrorReporter,
+    is_read_ahead_enabled: AtomicBool,
+    pub(crate) read_error_logger: ThrottledReadErrorLogger,
 }
 
 impl CommitLogSegments {
@@ -201,12 +201,12 @@ impl CommitLogSegments {
             dir,
             segment_size: size,
             disk,
-            list: RwLock::new(list),
+            segments: RwLock::new(list),
             create_lock: Mutex::new(()),
             min_offset: AtomicU64::new(min),
             known_end_offset: AtomicU64::new(0),
-            read_ahead: AtomicBool::new(true),
-            read_errors: ReadErrorReporter::default(),
+            is_read_ahead_enabled: AtomicBool::new(true),
+            read_error_logger: ThrottledReadErrorLogger::default(),
         })
     }
 
@@ -224,7 +224,7 @@ impl CommitLogSegments {
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<CommitLogSegment>> {
-        self.list.read().clone()
+        self.segments.read().clone()
     }
 
     pub(crate) fn known_min_end(&self) -> u64 {
@@ -265,7 +265,7 @@ impl CommitLogSegments {
 
     /// The missing files between others, in order.
     pub(crate) fn missing(&self) -> Vec<Arc<CommitLogSegment>> {
-        let list = self.list.read();
+        let list = self.segments.read();
         list.iter().filter(|s| s.is_missing).cloned().collect()
     }
 
@@ -275,11 +275,11 @@ impl CommitLogSegments {
     }
 
     pub(crate) fn last_end(&self) -> u64 {
-        self.list.read().last().map_or(0, |s| s.end())
+        self.segments.read().last().map_or(0, |s| s.end())
     }
 
     pub(crate) fn at(&self, position: u64) -> Option<Arc<CommitLogSegment>> {
-        let list = self.list.read();
+        let list = self.segments.read();
         let first = list.first()?;
         list.get(
             usize::try_from(position.checked_sub(first.base_offset)? / self.segment_size).ok()?,
@@ -300,10 +300,14 @@ impl CommitLogSegments {
         let wanted = position - position % self.segment_size;
         // Create all files up to the wanted one, so that there is no gap. An empty log may start
         // anywhere.
-        let mut base = self.list.read().last().map_or(wanted, |last| last.end());
+        let mut base = self
+            .segments
+            .read()
+            .last()
+            .map_or(wanted, |last| last.end());
         loop {
             let segment = Arc::new(self.create(base)?);
-            let mut list = self.list.write();
+            let mut list = self.segments.write();
             if list.is_empty() {
                 self.min_offset.store(base, Ordering::Release);
             }
@@ -325,7 +329,7 @@ impl CommitLogSegments {
             .open(&path)
             .and_then(|file| file.set_len(self.segment_size).map(|()| file))
             .map_err(|e| StoreError::io("create", &path, e))?;
-        if !self.read_ahead.load(Ordering::Relaxed) {
+        if !self.is_read_ahead_enabled.load(Ordering::Relaxed) {
             crate::fs::platform::set_read_ahead(&file, false);
         }
         Ok(CommitLogSegment {
@@ -340,7 +344,7 @@ impl CommitLogSegments {
 
     /// Sets whether the system reads ahead in these files and in new ones.
     pub(crate) fn set_read_ahead(&self, enabled: bool) {
-        if self.read_ahead.swap(enabled, Ordering::Relaxed) == enabled {
+        if self.is_read_ahead_enabled.swap(enabled, Ordering::Relaxed) == enabled {
             return;
         }
         for segment in self.all() {
@@ -408,7 +412,7 @@ impl CommitLogSegments {
     /// Deletes the oldest segment, but never the last one. Returns false if nothing can be deleted.
     pub(crate) fn remove_first(&self) -> Result<bool, StoreError> {
         let first = {
-            let mut list = self.list.write();
+            let mut list = self.segments.write();
             if list.len() < 2 {
                 return Ok(false);
             }
@@ -424,7 +428,7 @@ impl CommitLogSegments {
     /// Deletes all segments. The log continues at `position` with other content.
     pub(crate) fn clear(&self, position: u64) -> Result<(), StoreError> {
         let _creating = self.create_lock.lock();
-        let old = std::mem::take(&mut *self.list.write());
+        let old = std::mem::take(&mut *self.segments.write());
         for segment in old.iter().rev() {
             segment.remove()?;
         }
@@ -440,7 +444,7 @@ impl CommitLogSegments {
         let _creating = self.create_lock.lock();
         loop {
             let last = {
-                let mut list = self.list.write();
+                let mut list = self.segments.write();
                 match list.last() {
                     Some(last)
                         if last.base_offset >= position

@@ -4,8 +4,8 @@ use super::*;
 
 /// Open files. If there are too many, the less recently used half is closed.
 pub(super) struct OpenFileCache {
-    pub(super) limit: usize,
-    pub(super) open: HashMap<(u64, u64), (Arc<File>, u64)>,
+    pub(super) max_open_files: usize,
+    pub(super) files_by_queue_and_position: HashMap<(u64, u64), (Arc<File>, u64)>,
     pub(super) lru_counter: u64,
 }
 
@@ -13,33 +13,41 @@ impl OpenFileCache {
     pub(super) fn get(&mut self, key: (u64, u64)) -> Option<Arc<File>> {
         self.lru_counter += 1;
         let clock = self.lru_counter;
-        self.open.get_mut(&key).map(|(file, used)| {
-            *used = clock;
-            file.clone()
-        })
+        self.files_by_queue_and_position
+            .get_mut(&key)
+            .map(|(file, used)| {
+                *used = clock;
+                file.clone()
+            })
     }
 
     pub(super) fn put(&mut self, key: (u64, u64), file: Arc<File>) {
-        if self.open.len() >= self.limit {
+        if self.files_by_queue_and_position.len() >= self.max_open_files {
             // Closing half of the files at once makes the search for the oldest rare.
-            let mut used: Vec<u64> = self.open.values().map(|(_, used)| *used).collect();
+            let mut used: Vec<u64> = self
+                .files_by_queue_and_position
+                .values()
+                .map(|(_, used)| *used)
+                .collect();
             let middle = used.len() / 2;
             let (_, &mut border, _) = used.select_nth_unstable(middle);
-            self.open.retain(|_, (_, used)| *used > border);
+            self.files_by_queue_and_position
+                .retain(|_, (_, used)| *used > border);
         }
         self.lru_counter += 1;
-        self.open.insert(key, (file, self.lru_counter));
+        self.files_by_queue_and_position
+            .insert(key, (file, self.lru_counter));
     }
 }
 
 #[derive(Default)]
 pub(super) struct ConsumeQueueFlushState {
     /// Any file may contain data that an earlier process wrote and did not sync.
-    pub(super) everything_unsynced: bool,
+    pub(super) must_sync_all_files: bool,
     pub(super) unsynced_files: HashSet<(u64, u64, PathBuf)>,
     /// Queues whose written units are still in memory.
-    pub(super) cached_queues: Vec<Arc<ConsumeQueue>>,
-    pub(super) scratch: Vec<u8>,
+    pub(super) queues_with_cached_units: Vec<Arc<ConsumeQueue>>,
+    pub(super) encode_buffer: Vec<u8>,
 }
 
 impl ConsumeQueueStore {
@@ -49,7 +57,7 @@ impl ConsumeQueueStore {
         base: u64,
         create: bool,
     ) -> io::Result<Arc<File>> {
-        if let Some(file) = self.open_files.lock().get((queue.id, base)) {
+        if let Some(file) = self.open_files.lock().get((queue.instance_id, base)) {
             return Ok(file);
         }
         let path = queue.dir.join(file_name(base));
@@ -66,7 +74,9 @@ impl ConsumeQueueStore {
             file.set_len(self.file_size)?;
         }
         let file = Arc::new(file);
-        self.open_files.lock().put((queue.id, base), file.clone());
+        self.open_files
+            .lock()
+            .put((queue.instance_id, base), file.clone());
         Ok(file)
     }
 
@@ -93,7 +103,7 @@ impl ConsumeQueueStore {
 
     /// First offset of the file after the one that holds `offset` (upstream `rollNextFile`).
     pub(crate) fn next_file_offset(&self, queue: &ConsumeQueue, offset: i64) -> i64 {
-        if queue.is_light {
+        if queue.is_light_queue {
             return offset.max(queue.min_offset());
         }
         let per_file = (self.file_size / UNIT as u64) as i64;
@@ -104,44 +114,46 @@ impl ConsumeQueueStore {
     /// left the ring. Called by the background thread.
     pub(crate) fn write_dirty(&self, ring_oldest: u64) -> Result<(), StoreError> {
         let mut work = self.flush_state.lock();
-        let dirty = std::mem::take(&mut *self.dirty.lock());
+        let dirty = std::mem::take(&mut *self.dirty_queues.lock());
         let mut dirty = dirty.into_iter();
         let mut failed = None;
         for queue in dirty.by_ref() {
-            queue.dirty.store(false, Ordering::Release);
+            queue.has_unwritten_units.store(false, Ordering::Release);
             if let Err(e) = self.write_queue(&mut work, &queue) {
-                if !queue.dirty.swap(true, Ordering::AcqRel) {
-                    self.dirty.lock().push(queue.clone());
+                if !queue.has_unwritten_units.swap(true, Ordering::AcqRel) {
+                    self.dirty_queues.lock().push(queue.clone());
                 }
                 failed = Some(StoreError::io("write", &queue.dir, e));
                 break;
             }
-            work.cached_queues.push(queue);
+            work.queues_with_cached_units.push(queue);
         }
-        self.dirty.lock().extend(dirty);
-        if work.cached_queues.len() > 1 {
-            work.cached_queues.sort_unstable_by_key(|q| q.id);
-            work.cached_queues.dedup_by_key(|q| q.id);
+        self.dirty_queues.lock().extend(dirty);
+        if work.queues_with_cached_units.len() > 1 {
+            work.queues_with_cached_units
+                .sort_unstable_by_key(|q| q.instance_id);
+            work.queues_with_cached_units
+                .dedup_by_key(|q| q.instance_id);
         }
-        work.cached_queues.retain(|queue| {
+        work.queues_with_cached_units.retain(|queue| {
             let mut inner = queue.inner.lock();
-            while inner.tail_start < inner.written_offset
+            while inner.cached_tail_start_offset < inner.written_until_queue_offset
                 && inner
-                    .tail
+                    .cached_tail_units
                     .front()
                     .is_some_and(|u| (u.phy_offset as u64) < ring_oldest)
             {
-                inner.tail.pop_front();
-                inner.tail_start += 1;
+                inner.cached_tail_units.pop_front();
+                inner.cached_tail_start_offset += 1;
             }
-            if inner.tail.is_empty() {
-                inner.tail = VecDeque::new();
+            if inner.cached_tail_units.is_empty() {
+                inner.cached_tail_units = VecDeque::new();
             }
-            !inner.tail.is_empty()
+            !inner.cached_tail_units.is_empty()
         });
         failed.map_or(Ok(()), Err)?;
         let pushed = self.unwritten_light_units.load(Ordering::Acquire);
-        self.light.write()?;
+        self.light_queue_index.write()?;
         self.unwritten_light_units
             .fetch_sub(pushed, Ordering::Relaxed);
         self.unwritten_units.fetch_sub(pushed, Ordering::Relaxed);
@@ -160,20 +172,20 @@ impl ConsumeQueueStore {
             // Copy the units of one file under the lock, and write them without it.
             let (at, base) = {
                 let inner = queue.inner.lock();
-                let end = inner.tail_start + inner.tail.len() as i64;
-                if inner.written_offset >= end {
+                let end = inner.cached_tail_start_offset + inner.cached_tail_units.len() as i64;
+                if inner.written_until_queue_offset >= end {
                     return Ok(());
                 }
-                let at = inner.written_offset as u64 * UNIT as u64;
+                let at = inner.written_until_queue_offset as u64 * UNIT as u64;
                 let base = at - at % self.file_size;
                 let to = end.min(((base + self.file_size) / UNIT as u64) as i64);
-                work.scratch.clear();
+                work.encode_buffer.clear();
                 let (from, to) = (
-                    (inner.written_offset - inner.tail_start) as usize,
-                    (to - inner.tail_start) as usize,
+                    (inner.written_until_queue_offset - inner.cached_tail_start_offset) as usize,
+                    (to - inner.cached_tail_start_offset) as usize,
                 );
-                for unit in inner.tail.range(from..to) {
-                    work.scratch.extend_from_slice(&unit.encode());
+                for unit in inner.cached_tail_units.range(from..to) {
+                    work.encode_buffer.extend_from_slice(&unit.encode());
                 }
                 (at, base)
             };
@@ -185,9 +197,9 @@ impl ConsumeQueueStore {
                     .repeat(((at - base) / UNIT as u64) as usize);
                 write_all_at(&*self.disk, &file, &fillers, 0)?;
             }
-            write_all_at(&*self.disk, &file, &work.scratch, at - base)?;
+            write_all_at(&*self.disk, &file, &work.encode_buffer, at - base)?;
             work.unsynced_files
-                .insert((queue.id, base, queue.dir.join(file_name(base))));
+                .insert((queue.instance_id, base, queue.dir.join(file_name(base))));
             let mut inner = queue.inner.lock();
             if new {
                 // The gap was too large for fillers. The files before it are not used any more.
@@ -197,29 +209,32 @@ impl ConsumeQueueStore {
                     .is_some_and(|last| last + self.file_size != base)
                 {
                     for old in std::mem::take(&mut inner.file_start_positions) {
-                        self.open_files.lock().open.remove(&(queue.id, old));
+                        self.open_files
+                            .lock()
+                            .files_by_queue_and_position
+                            .remove(&(queue.instance_id, old));
                         let _ = fs::remove_file(queue.dir.join(file_name(old)));
                     }
                 }
                 inner.file_start_positions.push(base);
             }
-            let n = work.scratch.len() / UNIT;
-            inner.written_offset += n as i64;
+            let n = work.encode_buffer.len() / UNIT;
+            inner.written_until_queue_offset += n as i64;
             self.unwritten_units.fetch_sub(n, Ordering::Relaxed);
         }
     }
 
     /// Makes the next sync include files that an earlier process wrote.
     pub(crate) fn mark_all_unsynced(&self) {
-        self.flush_state.lock().everything_unsynced = true;
+        self.flush_state.lock().must_sync_all_files = true;
     }
 
     /// Makes everything written so far durable.
     pub(crate) fn sync(&self) -> Result<(), StoreError> {
-        self.light.sync()?;
+        self.light_queue_index.sync()?;
         let (mut unsynced, everything) = {
             let mut work = self.flush_state.lock();
-            let everything = std::mem::take(&mut work.everything_unsynced);
+            let everything = std::mem::take(&mut work.must_sync_all_files);
             (std::mem::take(&mut work.unsynced_files), everything)
         };
         let at_once = if unsynced.len() < SYNCFS_THRESHOLD && !everything {
@@ -237,7 +252,7 @@ impl ConsumeQueueStore {
         if result.is_err() {
             let mut work = self.flush_state.lock();
             work.unsynced_files.extend(unsynced);
-            work.everything_unsynced |= everything;
+            work.must_sync_all_files |= everything;
         }
         result
     }
@@ -253,7 +268,7 @@ impl ConsumeQueueStore {
                 unsynced.extend(
                     files
                         .into_iter()
-                        .map(|base| (queue.id, base, queue.dir.join(file_name(base)))),
+                        .map(|base| (queue.instance_id, base, queue.dir.join(file_name(base)))),
                 );
             }
         }
@@ -314,18 +329,22 @@ impl ConsumeQueueStore {
             if offset >= max {
                 return Ok(());
             }
-            let keep = usize::try_from(offset - inner.tail_start).unwrap_or(0);
-            inner.tail.truncate(keep);
+            let keep = usize::try_from(offset - inner.cached_tail_start_offset).unwrap_or(0);
+            inner.cached_tail_units.truncate(keep);
             let unwritten = |written: i64, max: i64| (max - written).max(0) as usize;
-            self.unwritten_units
-                .fetch_sub(unwritten(inner.written_offset, max), Ordering::Relaxed);
-            let was_written = inner.written_offset;
-            inner.tail_start = inner.tail_start.min(offset);
-            inner.written_offset = inner.written_offset.min(offset);
-            self.unwritten_units
-                .fetch_add(unwritten(inner.written_offset, offset), Ordering::Relaxed);
+            self.unwritten_units.fetch_sub(
+                unwritten(inner.written_until_queue_offset, max),
+                Ordering::Relaxed,
+            );
+            let was_written = inner.written_until_queue_offset;
+            inner.cached_tail_start_offset = inner.cached_tail_start_offset.min(offset);
+            inner.written_until_queue_offset = inner.written_until_queue_offset.min(offset);
+            self.unwritten_units.fetch_add(
+                unwritten(inner.written_until_queue_offset, offset),
+                Ordering::Relaxed,
+            );
             queue.max_offset.store(offset, Ordering::Release);
-            queue.next_offset.store(offset, Ordering::Relaxed);
+            queue.next_append_offset.store(offset, Ordering::Relaxed);
             // Needed if a topic was created again and a late record of the deleted topic came
             // first.
             queue.min_offset.fetch_min(offset, Ordering::AcqRel);
@@ -342,11 +361,12 @@ impl ConsumeQueueStore {
     /// the last record that is still in a queue.
     pub(crate) fn truncate_to(&self, position: u64) -> Result<Option<u64>, StoreError> {
         let log_end = self
-            .obsolete_from_phy_offset
+            .truncate_units_from_phy_offset
             .load(Ordering::Acquire)
             .min(position);
         let mut last_phy = None;
-        self.light.truncate_to(position, self.log.min_offset())?;
+        self.light_queue_index
+            .truncate_to(position, self.log.min_offset())?;
         for queue in self.load_all()? {
             let (first, max) = (queue.min_offset(), queue.max_offset());
             let end = partition(first, max, |i| {
@@ -387,10 +407,13 @@ impl ConsumeQueueStore {
                     }
                 };
                 let path = queue.dir.join(file_name(base));
-                self.open_files.lock().open.remove(&(queue.id, base));
+                self.open_files
+                    .lock()
+                    .files_by_queue_and_position
+                    .remove(&(queue.instance_id, base));
                 fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
             }
         }
-        self.light.expire(log_min)
+        self.light_queue_index.expire(log_min)
     }
 }

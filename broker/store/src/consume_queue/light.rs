@@ -21,11 +21,11 @@ use std::sync::atomic::Ordering;
 use runtime::sync::Mutex;
 
 use self::entry::{
-    CommitLogOrderKey, JournalEntry, JournalEntryPayload, LightQueueHead, LightQueueUnit,
-    MAX_ENTRY, best_link, levels,
+    CommitLogPointAtOrBeforeRecord, LightQueueJournalEntry, LightQueueJournalPayload,
+    LightQueueState, LightQueueUnit, MAX_ENTRY, best_link, levels,
 };
 use self::journal::LightQueueJournal;
-use self::table::HeadTableSaveState;
+use self::table::LightQueueSnapshotProgress;
 use super::{ConsumeQueue, CqUnit};
 use crate::commit_log::lmq::{REMOVED, is_light_queue, split_lite_queue};
 use crate::error::StoreError;
@@ -47,7 +47,7 @@ pub(crate) const PAGE_QUEUES: usize = 1024;
 
 /// The offsets of a light queue at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LightQueueInfo {
+pub struct LightQueueOffsetSummary {
     /// First offset that can be read.
     pub min_offset: i64,
     /// The offset that the next visible record will have.
@@ -62,115 +62,127 @@ pub struct LightQueueInfo {
 /// All light queues of a store.
 pub(crate) struct LightQueueIndex {
     /// False if only lite queues are light queues, and other `%LMQ%…` ordinary topics.
-    includes_all_lmq: bool,
+    indexes_non_lite_lmq: bool,
     journal: LightQueueJournal,
     /// Locked before `heads`, while the table is saved and the journal is cut or expired.
-    table: Mutex<HeadTableSaveState>,
-    heads: Mutex<LightQueueHeads>,
+    snapshot_progress: Mutex<LightQueueSnapshotProgress>,
+    queue_states: Mutex<LightQueueStateTable>,
 }
 
 #[derive(Default)]
-struct LightQueueHeads {
-    rows: LightQueueMap<LightQueueHeadAndHandle>,
+struct LightQueueStateTable {
+    queues_by_name: LightQueueMap<LightQueueStateAndHandle>,
     /// Queues that exist, by parent, and their sum. A row that only has a handle does not count.
-    count_by_parent: BTreeMap<Box<str>, usize>,
-    count: usize,
+    queue_count_by_parent_topic: BTreeMap<Box<str>, usize>,
+    queue_count: usize,
     /// All handles, the oldest first.
-    handles: VecDeque<Arc<ConsumeQueue>>,
+    handles_oldest_first: VecDeque<Arc<ConsumeQueue>>,
     /// How far the log has been read.
-    dispatched_until: CommitLogOrderKey,
+    dispatched_until: CommitLogPointAtOrBeforeRecord,
 }
 
 #[derive(Default)]
-struct LightQueueHeadAndHandle {
-    head: LightQueueHead,
+struct LightQueueStateAndHandle {
+    state: LightQueueState,
     handle: Option<Arc<ConsumeQueue>>,
 }
 
-impl LightQueueHeadAndHandle {
-    fn info(&self) -> LightQueueInfo {
-        let (head, handle) = (&self.head, self.handle.as_ref());
-        LightQueueInfo {
+impl LightQueueStateAndHandle {
+    fn info(&self) -> LightQueueOffsetSummary {
+        let (head, handle) = (&self.state, self.handle.as_ref());
+        LightQueueOffsetSummary {
             min_offset: head.min_offset,
             max_offset: head.max_offset,
             next_append_offset: handle.map_or(head.max_offset, |handle| handle.end_offset()),
-            last_store_timestamp: head.last_timestamp,
+            last_store_timestamp: head.last_store_timestamp,
         }
     }
 }
 
-impl LightQueueHeads {
+impl LightQueueStateTable {
     /// Changes a head, and with it the counts and the handle.
-    fn update(&mut self, queue: &str, change: impl FnOnce(&mut LightQueueHead)) {
-        let row = self.rows.get_or_default(queue);
-        let existed = row.head.max_offset > 0;
-        change(&mut row.head);
-        let exists = row.head.max_offset > 0;
+    fn update(&mut self, queue: &str, change: impl FnOnce(&mut LightQueueState)) {
+        let row = self.queues_by_name.get_or_default(queue);
+        let existed = row.state.max_offset > 0;
+        change(&mut row.state);
+        let exists = row.state.max_offset > 0;
         if let Some(handle) = &row.handle {
             handle
                 .min_offset
-                .store(row.head.min_offset, Ordering::Release);
+                .store(row.state.min_offset, Ordering::Release);
             handle
                 .max_offset
-                .store(row.head.max_offset, Ordering::Release);
+                .store(row.state.max_offset, Ordering::Release);
         } else if !exists {
-            self.rows.remove(queue);
+            self.queues_by_name.remove(queue);
         }
         if exists != existed {
             let (parent, step) = (split(queue).0, if exists { 1 } else { -1 });
-            self.count = self.count.saturating_add_signed(step);
-            match self.count_by_parent.get_mut(parent) {
-                Some(1) if existed => drop(self.count_by_parent.remove(parent)),
+            self.queue_count = self.queue_count.saturating_add_signed(step);
+            match self.queue_count_by_parent_topic.get_mut(parent) {
+                Some(1) if existed => drop(self.queue_count_by_parent_topic.remove(parent)),
                 Some(count) => *count = count.saturating_add_signed(step),
-                None => drop(self.count_by_parent.insert(parent.into(), 1)),
+                None => drop(self.queue_count_by_parent_topic.insert(parent.into(), 1)),
             }
         }
     }
 
     /// Applies an entry that is at this position of the journal.
-    fn apply(&mut self, position: u64, entry: JournalEntry<'_>) {
-        self.dispatched_until = entry.log_point;
-        match entry.change {
-            JournalEntryPayload::Unit(unit) => self.update(entry.queue_name, |head| {
-                head.link(position, entry.log_point, &unit);
+    fn apply(&mut self, position: u64, entry: LightQueueJournalEntry<'_>) {
+        self.dispatched_until = entry.commit_log_point;
+        match entry.payload {
+            LightQueueJournalPayload::Unit(unit) => self.update(entry.queue_name, |head| {
+                head.link(position, entry.commit_log_point, &unit);
             }),
-            JournalEntryPayload::Head(new, _) => self.update(entry.queue_name, |head| *head = new),
-            JournalEntryPayload::Progress | JournalEntryPayload::TableEnd(_) => {}
+            LightQueueJournalPayload::Head(new, _) => {
+                self.update(entry.queue_name, |head| *head = new)
+            }
+            LightQueueJournalPayload::Progress | LightQueueJournalPayload::TableEnd(_) => {}
         }
     }
 
     /// Drops the oldest handle if nobody uses it, and its head says everything.
     fn close_oldest_handle(&mut self) {
-        let Some(handle) = self.handles.pop_front().filter(|h| !h.is_deleted()) else {
+        let Some(handle) = self
+            .handles_oldest_first
+            .pop_front()
+            .filter(|h| !h.is_deleted())
+        else {
             return;
         };
         // The row has the other reference.
         if Arc::strong_count(&handle) > 2 {
-            return self.handles.push_back(handle);
+            return self.handles_oldest_first.push_back(handle);
         }
         // The last user may have changed the handle just before it dropped it.
         std::sync::atomic::fence(Ordering::Acquire);
         // After a removal that was not finished, consumers still have the old offsets.
         if handle.end_offset() > handle.max_offset() {
-            return self.handles.push_back(handle);
+            return self.handles_oldest_first.push_back(handle);
         }
-        if let Some(row) = self.rows.get_mut(handle.topic()) {
+        if let Some(row) = self.queues_by_name.get_mut(handle.topic()) {
             row.handle = None;
-            if row.head.max_offset == 0 {
-                self.rows.remove(handle.topic());
+            if row.state.max_offset == 0 {
+                self.queues_by_name.remove(handle.topic());
             }
         }
     }
 }
 
-impl LightQueueHead {
+impl LightQueueState {
     /// Adds a unit that is at this position of the journal. What it sets does not depend on what
     /// was there, so entries can be applied again to a table that has them already.
-    fn link(&mut self, position: u64, order: CommitLogOrderKey, unit: &LightQueueUnit) {
-        if unit.is_first {
+    fn link(
+        &mut self,
+        position: u64,
+        order: CommitLogPointAtOrBeforeRecord,
+        unit: &LightQueueUnit,
+    ) {
+        if unit.is_first_in_queue {
             (self.min_offset, self.min_phy_offset) = (unit.queue_offset, order.position());
         }
-        (self.max_offset, self.last_timestamp) = (unit.queue_offset + 1, unit.timestamp);
+        (self.max_offset, self.last_store_timestamp) =
+            (unit.queue_offset + 1, unit.store_timestamp);
         self.set_links(unit.links.iter().map(|_| position));
     }
 }
@@ -186,14 +198,14 @@ impl LightQueueIndex {
     ) -> Result<Self, StoreError> {
         let journal = LightQueueJournal::open(dir.clone(), file_size, disk);
         let mut index = Self {
-            includes_all_lmq,
+            indexes_non_lite_lmq: includes_all_lmq,
             journal: journal.map_err(|e| StoreError::io("open", dir, e))?,
-            table: Mutex::default(),
-            heads: Mutex::default(),
+            snapshot_progress: Mutex::default(),
+            queue_states: Mutex::default(),
         };
         index.load()?;
         // A start without the setting must not take them for empty, and reset their consumers.
-        index.includes_all_lmq |= index.count_of("") > 0;
+        index.indexes_non_lite_lmq |= index.count_of("") > 0;
         Ok(index)
     }
 
@@ -202,34 +214,34 @@ impl LightQueueIndex {
     pub(crate) fn owns(&self, topic: &str) -> bool {
         topic.starts_with('%')
             && is_light_queue(topic)
-            && (self.includes_all_lmq || split_lite_queue(topic).is_some())
+            && (self.indexes_non_lite_lmq || split_lite_queue(topic).is_some())
     }
 
     /// Number of queues that have had a message and were not removed.
     pub(crate) fn count(&self) -> usize {
-        self.heads.lock().count
+        self.queue_states.lock().queue_count
     }
 
     pub(crate) fn count_of(&self, parent: &str) -> usize {
-        self.heads
+        self.queue_states
             .lock()
-            .count_by_parent
+            .queue_count_by_parent_topic
             .get(parent)
             .copied()
             .unwrap_or(0)
     }
 
     pub(crate) fn parents(&self) -> Vec<String> {
-        let heads = self.heads.lock();
-        heads.rows.parents().map(str::to_owned).collect()
+        let heads = self.queue_states.lock();
+        heads.queues_by_name.parents().map(str::to_owned).collect()
     }
 
-    pub(crate) fn info(&self, queue: &str) -> Option<LightQueueInfo> {
-        self.heads
+    pub(crate) fn info(&self, queue: &str) -> Option<LightQueueOffsetSummary> {
+        self.queue_states
             .lock()
-            .rows
+            .queues_by_name
             .get(queue)
-            .map(LightQueueHeadAndHandle::info)
+            .map(LightQueueStateAndHandle::info)
     }
 
     /// See [`LightQueueMap::visit_page`].
@@ -238,19 +250,21 @@ impl LightQueueIndex {
         parent: &str,
         cursor: usize,
         limit: usize,
-    ) -> (Vec<(String, LightQueueInfo)>, Option<usize>) {
-        let (heads, mut page) = (self.heads.lock(), Vec::new());
-        let next = heads.rows.visit_page(parent, cursor, limit, |queue, row| {
-            let info = row.info();
-            page.extend((info.next_append_offset > 0).then(|| (queue.to_owned(), info)));
-        });
+    ) -> (Vec<(String, LightQueueOffsetSummary)>, Option<usize>) {
+        let (heads, mut page) = (self.queue_states.lock(), Vec::new());
+        let next = heads
+            .queues_by_name
+            .visit_page(parent, cursor, limit, |queue, row| {
+                let info = row.info();
+                page.extend((info.next_append_offset > 0).then(|| (queue.to_owned(), info)));
+            });
         (page, next)
     }
 
     /// Whether the queue has units, and none that is older than this position of the log.
     pub(crate) fn began_from(&self, queue: &str, position: u64) -> bool {
-        let heads = self.heads.lock();
-        let head = heads.rows.get(queue).map(|row| &row.head);
+        let heads = self.queue_states.lock();
+        let head = heads.queues_by_name.get(queue).map(|row| &row.state);
         head.is_some_and(|head| !head.is_empty() && head.min_phy_offset >= position)
     }
 
@@ -261,18 +275,18 @@ impl LightQueueIndex {
 
     /// The handle of a queue. The queue itself begins with its first unit.
     pub(crate) fn get(&self, queue: &str) -> Arc<ConsumeQueue> {
-        let mut heads = self.heads.lock();
-        let row = heads.rows.get_or_default(queue);
+        let mut heads = self.queue_states.lock();
+        let row = heads.queues_by_name.get_or_default(queue);
         if let Some(handle) = &row.handle {
             return Arc::clone(handle);
         }
         let handle = Arc::new(ConsumeQueue {
-            is_light: true,
-            ..ConsumeQueue::new(queue, 0, row.head.min_offset..row.head.max_offset)
+            is_light_queue: true,
+            ..ConsumeQueue::new(queue, 0, row.state.min_offset..row.state.max_offset)
         });
         row.handle = Some(Arc::clone(&handle));
-        heads.handles.push_back(Arc::clone(&handle));
-        if heads.handles.len() > CACHED_HANDLES {
+        heads.handles_oldest_first.push_back(Arc::clone(&handle));
+        if heads.handles_oldest_first.len() > CACHED_HANDLES {
             // Two, so that the list shrinks again after many handles were in use at once.
             heads.close_oldest_handle();
             heads.close_oldest_handle();
@@ -282,9 +296,9 @@ impl LightQueueIndex {
 
     /// Lets appends continue at each queue's maximum offset. Nothing may be appended meanwhile.
     pub(crate) fn sync_next_offsets(&self) {
-        for handle in &self.heads.lock().handles {
+        for handle in &self.queue_states.lock().handles_oldest_first {
             handle
-                .next_offset
+                .next_append_offset
                 .store(handle.max_offset(), Ordering::Relaxed);
         }
     }
@@ -292,12 +306,12 @@ impl LightQueueIndex {
     /// Adds a record's unit, or removes the queue if `offset` is [`REMOVED`]. Records must come in
     /// the order of the log, and only once.
     pub(crate) fn push(&self, queue_name: &str, offset: i64, unit: CqUnit, timestamp: i64) {
-        let log_point = CommitLogOrderKey::at(unit.phy_offset as u64);
-        let mut heads = self.heads.lock();
+        let log_point = CommitLogPointAtOrBeforeRecord::at(unit.phy_offset as u64);
+        let mut heads = self.queue_states.lock();
         heads.dispatched_until = log_point;
         heads.update(queue_name, |head| {
             if offset == REMOVED {
-                return self.replace(log_point, queue_name, head, LightQueueHead::default());
+                return self.replace(log_point, queue_name, head, LightQueueState::default());
             }
             if !(0..i64::MAX).contains(&offset) {
                 return;
@@ -309,25 +323,25 @@ impl LightQueueIndex {
                     log_point,
                     queue_name,
                     head,
-                    LightQueueHead::empty(offset, timestamp),
+                    LightQueueState::empty(offset, timestamp),
                 );
             }
             for next in head.max_offset..=offset {
                 let unit = if next < offset { CqUnit::FILLER } else { unit };
-                let entry = JournalEntry {
-                    log_point,
+                let entry = LightQueueJournalEntry {
+                    commit_log_point: log_point,
                     queue_name,
-                    change: JournalEntryPayload::Unit(LightQueueUnit {
+                    payload: LightQueueJournalPayload::Unit(LightQueueUnit {
                         queue_offset: next,
-                        size: unit.size,
+                        record_size: unit.size,
                         tags_code: unit.tags_code,
-                        timestamp,
-                        is_first: head.is_empty(),
+                        store_timestamp: timestamp,
+                        is_first_in_queue: head.is_empty(),
                         links: head.links(levels(next)),
                     }),
                 };
                 let position = self.journal.append(&entry);
-                if let JournalEntryPayload::Unit(unit) = &entry.change {
+                if let LightQueueJournalPayload::Unit(unit) = &entry.payload {
                     head.link(position, log_point, unit);
                 }
             }
@@ -336,17 +350,17 @@ impl LightQueueIndex {
 
     fn replace(
         &self,
-        log_point: CommitLogOrderKey,
+        log_point: CommitLogPointAtOrBeforeRecord,
         queue_name: &str,
-        head: &mut LightQueueHead,
-        new: LightQueueHead,
+        head: &mut LightQueueState,
+        new: LightQueueState,
     ) {
         if head.max_offset > 0 || new.max_offset > 0 {
             let former = std::mem::replace(head, new.clone());
-            self.journal.append(&JournalEntry {
-                log_point,
+            self.journal.append(&LightQueueJournalEntry {
+                commit_log_point: log_point,
                 queue_name,
-                change: JournalEntryPayload::Head(new, Some(former)),
+                payload: LightQueueJournalPayload::Head(new, Some(former)),
             });
         }
     }
@@ -355,43 +369,43 @@ impl LightQueueIndex {
     /// more. Records that wait to become visible never enter it. Nothing may be appended or pushed
     /// meanwhile.
     pub(crate) fn restart(&self, queue: &str, end: i64, now: i64) {
-        let mut heads = self.heads.lock();
-        if let Some(row) = heads.rows.get_mut(queue) {
+        let mut heads = self.queue_states.lock();
+        if let Some(row) = heads.queues_by_name.get_mut(queue) {
             if let Some(busy) = row.handle.take_if(|h| h.end_offset() > h.max_offset()) {
                 busy.deleted.store(true, Ordering::Release);
             } else if let Some(handle) = &row.handle {
-                handle.next_offset.store(end, Ordering::Relaxed);
+                handle.next_append_offset.store(end, Ordering::Relaxed);
             }
         }
         let order = heads.dispatched_until;
         heads.update(queue, |head| {
-            self.replace(order, queue, head, LightQueueHead::empty(end, now));
+            self.replace(order, queue, head, LightQueueState::empty(end, now));
         });
     }
 
     /// Notes that all records below this position have been pushed. A store that never had a light
     /// queue gets no file from this.
     pub(crate) fn cover(&self, position: u64) {
-        let mut heads = self.heads.lock();
-        if heads.dispatched_until < CommitLogOrderKey::before(position) {
-            heads.dispatched_until = CommitLogOrderKey::before(position);
+        let mut heads = self.queue_states.lock();
+        if heads.dispatched_until < CommitLogPointAtOrBeforeRecord::before(position) {
+            heads.dispatched_until = CommitLogPointAtOrBeforeRecord::before(position);
             self.append_progress(heads.dispatched_until);
         }
     }
 
-    fn append_progress(&self, log_point: CommitLogOrderKey) {
+    fn append_progress(&self, log_point: CommitLogPointAtOrBeforeRecord) {
         if self.journal.end() > 0 || self.journal.has_files() {
-            self.journal.append(&JournalEntry {
-                log_point,
+            self.journal.append(&LightQueueJournalEntry {
+                commit_log_point: log_point,
                 queue_name: "",
-                change: JournalEntryPayload::Progress,
+                payload: LightQueueJournalPayload::Progress,
             });
         }
     }
 
     /// The index has all records below this position.
     pub(crate) fn covered(&self) -> u64 {
-        self.heads.lock().dispatched_until.position()
+        self.queue_states.lock().dispatched_until.position()
     }
 
     pub(crate) fn has_files(&self) -> bool {
@@ -450,7 +464,13 @@ impl LightQueueIndex {
         count: usize,
         out: &mut Vec<CqUnit>,
     ) -> io::Result<()> {
-        let (max, links) = match self.heads.lock().rows.get(queue).map(|row| &row.head) {
+        let (max, links) = match self
+            .queue_states
+            .lock()
+            .queues_by_name
+            .get(queue)
+            .map(|row| &row.state)
+        {
             Some(head) if (head.min_offset..head.max_offset).contains(&offset) => {
                 (head.max_offset, head.all_links())
             }
@@ -465,7 +485,7 @@ impl LightQueueIndex {
             })?;
             let found = CqUnit {
                 phy_offset: order.position() as i64,
-                size: unit.size,
+                size: unit.record_size,
                 tags_code: unit.tags_code,
             };
             out.push(if found.is_filler() {
@@ -486,15 +506,15 @@ fn seek(
     queue: &str,
     (from, links): (i64, &[u64]),
     target: i64,
-) -> io::Result<(CommitLogOrderKey, LightQueueUnit)> {
+) -> io::Result<(CommitLogPointAtOrBeforeRecord, LightQueueUnit)> {
     let mut buffer = [0; MAX_ENTRY];
     let mut next = best_link(from, links, target);
     while let Some((position, offset)) = next {
         let n = read(position, &mut buffer)?;
-        let entry =
-            JournalEntry::decode(&buffer[..n]).filter(|(entry, _)| entry.queue_name == queue);
-        match entry.map(|(entry, _)| (entry.log_point, entry.change)) {
-            Some((order, JournalEntryPayload::Unit(unit))) if unit.queue_offset == offset => {
+        let entry = LightQueueJournalEntry::decode(&buffer[..n])
+            .filter(|(entry, _)| entry.queue_name == queue);
+        match entry.map(|(entry, _)| (entry.commit_log_point, entry.payload)) {
+            Some((order, LightQueueJournalPayload::Unit(unit))) if unit.queue_offset == offset => {
                 if offset == target {
                     return Ok((order, unit));
                 }

@@ -6,7 +6,7 @@ use super::*;
 impl ConsumeQueueStore {
     /// The light queues that had files of their own when the store was opened.
     pub(crate) fn light_queues_with_files(&self) -> Vec<String> {
-        self.topics_except(|topic| !self.light.owns(topic))
+        self.topics_except(|topic| !self.light_queue_index.owns(topic))
     }
 
     /// Deletes those files. The index must have all records of the log. It takes from the files
@@ -18,14 +18,14 @@ impl ConsumeQueueStore {
         }
         for name in &names {
             let end = self.find_in_files(name, 0)?.map_or(0, |q| q.max_offset());
-            if self.light.info(name).is_none() {
-                self.light.restart(name, end, now);
+            if self.light_queue_index.info(name).is_none() {
+                self.light_queue_index.restart(name, end, now);
             }
         }
-        self.light.write()?;
-        self.light.sync()?;
+        self.light_queue_index.write()?;
+        self.light_queue_index.sync()?;
         // Each deletion looks at all open files.
-        self.open_files.lock().open.clear();
+        self.open_files.lock().files_by_queue_and_position.clear();
         tracing::info!(
             queues = names.len(),
             "light queues are in the shared index now, deleting their own files"
@@ -34,10 +34,10 @@ impl ConsumeQueueStore {
     }
 
     pub(crate) fn export_light_queues(&self) -> Result<(), StoreError> {
-        for parent in self.light.parents() {
+        for parent in self.light_queue_index.parents() {
             let mut cursor = Some(0);
             while let Some(at) = cursor {
-                let (page, next) = self.light.page(&parent, at, PAGE_QUEUES);
+                let (page, next) = self.light_queue_index.page(&parent, at, PAGE_QUEUES);
                 for (name, info) in page {
                     self.export(&name, info.min_offset, info.max_offset)?;
                 }
@@ -62,7 +62,9 @@ impl ConsumeQueueStore {
         }
         let (mut offset, mut units) = (min, Vec::new());
         loop {
-            let read = self.light.units(name, offset, usize::MAX, &mut units);
+            let read = self
+                .light_queue_index
+                .units(name, offset, usize::MAX, &mut units);
             read.map_err(|e| StoreError::io("read", name, e))?;
             if units.is_empty() {
                 return Ok(());

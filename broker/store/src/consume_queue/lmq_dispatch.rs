@@ -1,4 +1,4 @@
-//! Assigns a new record its offsets in light queues (upstream `LmqDispatch`).
+//! Assigns a new record its offsets in light queues (upstream `RecordLmqDispatchPlan`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,29 +14,29 @@ use crate::consume_queue::{ConsumeQueue, ConsumeQueueStore};
 use crate::error::PutError;
 
 /// How many records of one append name a light queue, by the queue's name.
-pub(crate) type LmqRecordCounts = HashMap<Box<str>, i64>;
+pub(crate) type BatchRecordCountsByLmqName = HashMap<Box<str>, i64>;
 
 /// The light queues of a record that is being appended.
-pub(crate) struct LmqDispatch {
-    /// The record's properties. [`LmqDispatch::assign_offsets`] adds the offsets.
+pub(crate) struct RecordLmqDispatchPlan {
+    /// The record's properties. [`RecordLmqDispatchPlan::assign_offsets`] adds the offsets.
     pub(crate) properties: Vec<u8>,
     /// Length without the offsets.
-    len_without_offsets: usize,
+    properties_len_without_offsets: usize,
     /// Number of names, including those that name no light queue.
-    listed_name_count: usize,
+    listed_queue_name_count: usize,
     pub(crate) queues: SmallVec<[LmqDispatchTarget; 1]>,
     /// The record removes the queues instead of entering them.
-    pub(crate) is_removal: bool,
+    pub(crate) is_queue_removal: bool,
 }
 
 pub(crate) struct LmqDispatchTarget {
-    name_index: usize,
+    index_in_dispatch_property: usize,
     pub(crate) queue: Arc<ConsumeQueue>,
     /// Number of earlier records of the same append that are in this queue, too.
-    earlier_in_batch: i64,
+    earlier_records_in_batch: i64,
 }
 
-impl LmqDispatch {
+impl RecordLmqDispatchPlan {
     /// Finds the light queues that the properties name. New ones may raise their number to `limit`.
     /// `named` is `None` if the append has no other record.
     pub(crate) fn from_properties(
@@ -44,7 +44,7 @@ impl LmqDispatch {
         limit: usize,
         topic: &str,
         properties: &[u8],
-        mut named: Option<&mut LmqRecordCounts>,
+        mut named: Option<&mut BatchRecordCountsByLmqName>,
     ) -> Result<Option<Box<Self>>, PutError> {
         if NAMED.find(properties).is_none() || !may_be_in_light_queues(topic) {
             return Ok(None);
@@ -64,11 +64,13 @@ impl LmqDispatch {
             start = end + 1;
         }
         let (mut found, mut new) = (SmallVec::new(), 0);
-        for (name_index, name) in light_queues(&names).filter(|(_, name)| queues.light.owns(name)) {
-            let queue = queues.light.get(name);
+        for (name_index, name) in
+            light_queues(&names).filter(|(_, name)| queues.light_queue_index.owns(name))
+        {
+            let queue = queues.light_queue_index.get(name);
             if limit != usize::MAX && queue.end_offset() == 0 {
                 new += 1;
-                if queues.light.count() + new > limit {
+                if queues.light_queue_index.count() + new > limit {
                     return Err(PutError::TooManyLightQueues(limit));
                 }
             }
@@ -77,20 +79,21 @@ impl LmqDispatch {
                 std::mem::replace(count, *count + 1)
             });
             found.push(LmqDispatchTarget {
-                name_index,
+                index_in_dispatch_property: name_index,
                 queue,
-                earlier_in_batch,
+                earlier_records_in_batch: earlier_in_batch,
             });
         }
         if found.is_empty() {
             return Ok(None);
         }
         Ok(Some(Box::new(Self {
-            len_without_offsets: own.len(),
+            properties_len_without_offsets: own.len(),
             properties: own,
-            listed_name_count: 1 + memchr::memchr_iter(SEPARATOR as u8, names.as_bytes()).count(),
+            listed_queue_name_count: 1 + memchr::memchr_iter(SEPARATOR as u8, names.as_bytes())
+                .count(),
             queues: found,
-            is_removal: false,
+            is_queue_removal: false,
         })))
     }
 
@@ -100,22 +103,22 @@ impl LmqDispatch {
         queues: impl Iterator<Item = Arc<ConsumeQueue>>,
     ) -> Box<Self> {
         let target = |queue| LmqDispatchTarget {
-            name_index: 0,
+            index_in_dispatch_property: 0,
             queue,
-            earlier_in_batch: 0,
+            earlier_records_in_batch: 0,
         };
         Box::new(Self {
             properties: properties.to_vec(),
-            len_without_offsets: properties.len(),
-            listed_name_count: 0,
+            properties_len_without_offsets: properties.len(),
+            listed_queue_name_count: 0,
             queues: queues.map(target).collect(),
-            is_removal: true,
+            is_queue_removal: true,
         })
     }
 
     /// Takes the record's offset in one of the queues. Call it under the append lock.
     pub(crate) fn take_offset(&self, queue: &ConsumeQueue) -> i64 {
-        if self.is_removal {
+        if self.is_queue_removal {
             REMOVED
         } else {
             queue.take_offset()
@@ -127,22 +130,23 @@ impl LmqDispatch {
         if self.queues.iter().any(|light| light.queue.is_deleted()) {
             return Err(PutError::Busy("a light queue is being deleted"));
         }
-        if self.is_removal {
+        if self.is_queue_removal {
             return Ok(());
         }
         let out = &mut self.properties;
-        out.truncate(self.len_without_offsets);
+        out.truncate(self.properties_len_without_offsets);
         out.extend_from_slice(OFFSETS.as_bytes());
         out.push(1);
         let mut queues = self.queues.iter().peekable();
-        for at in 0..self.listed_name_count {
+        for at in 0..self.listed_queue_name_count {
             if at > 0 {
                 out.push(SEPARATOR as u8);
             }
             // Upstream needs a number for each name.
-            let offset = queues.next_if(|queue| queue.name_index == at);
-            let offset =
-                offset.map_or(0, |light| light.queue.end_offset() + light.earlier_in_batch);
+            let offset = queues.next_if(|queue| queue.index_in_dispatch_property == at);
+            let offset = offset.map_or(0, |light| {
+                light.queue.end_offset() + light.earlier_records_in_batch
+            });
             out.extend_from_slice(itoa::Buffer::new().format(offset).as_bytes());
         }
         out.push(2);

@@ -20,7 +20,7 @@ impl ConsumeQueueStore {
         let queue = Arc::new(self.new_queue(topic, queue_id));
         self.recover(&queue)?;
         let key = (topic.to_owned(), queue_id);
-        let expected = self.expected_ranges.lock().get(&key).copied();
+        let expected = self.checkpointed_ranges.lock().get(&key).copied();
         if self.is_head_missing(&queue, expected.as_ref())? {
             self.rebuild_head(&queue)?;
         }
@@ -33,13 +33,20 @@ impl ConsumeQueueStore {
                 self.restart_queue(&queue, end_if_empty)?;
             }
             let mut inner = queue.inner.lock();
-            (inner.written_offset, inner.tail_start) = (end_if_empty, end_if_empty);
-            for offset in [&queue.min_offset, &queue.max_offset, &queue.next_offset] {
+            (
+                inner.written_until_queue_offset,
+                inner.cached_tail_start_offset,
+            ) = (end_if_empty, end_if_empty);
+            for offset in [
+                &queue.min_offset,
+                &queue.max_offset,
+                &queue.next_append_offset,
+            ] {
                 offset.store(end_if_empty, Ordering::Release);
             }
         }
         // Not earlier: after an error, the next attempt needs it again.
-        self.expected_ranges.lock().remove(&key);
+        self.checkpointed_ranges.lock().remove(&key);
         if let Some(listener) = self.on_load.get() {
             listener(&queue);
         }
@@ -101,7 +108,7 @@ impl ConsumeQueueStore {
                 }
             }
         }
-        let log_end = self.obsolete_from_phy_offset.load(Ordering::Acquire);
+        let log_end = self.truncate_units_from_phy_offset.load(Ordering::Acquire);
         end = partition(first, end, |i| {
             let unit = self.unit_on_file(queue, i);
             unit.map(|unit| unit.is_some_and(|u| u.end() <= log_end))
@@ -127,14 +134,17 @@ impl ConsumeQueueStore {
         if end == first {
             // The files contain no valid unit. Remove them; new ones are written from the log.
             for base in std::mem::take(&mut inner.file_start_positions) {
-                self.open_files.lock().open.remove(&(queue.id, base));
+                self.open_files
+                    .lock()
+                    .files_by_queue_and_position
+                    .remove(&(queue.instance_id, base));
                 let path = queue.dir.join(file_name(base));
                 fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
             }
         }
-        inner.tail_start = end;
-        inner.written_offset = end;
-        queue.next_offset.store(end, Ordering::Relaxed);
+        inner.cached_tail_start_offset = end;
+        inner.written_until_queue_offset = end;
+        queue.next_append_offset.store(end, Ordering::Relaxed);
         queue.max_offset.store(end, Ordering::Release);
         let files = inner.file_start_positions.clone();
         drop(inner);
@@ -177,7 +187,7 @@ impl ConsumeQueueStore {
             .map_or(0, CqUnit::end)
             .max(self.log.min_offset());
         tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max_offset = queue.max_offset(), from, "a damaged consume queue is rebuilt");
-        let log_end = self.obsolete_from_phy_offset.load(Ordering::Acquire);
+        let log_end = self.truncate_units_from_phy_offset.load(Ordering::Acquire);
         crate::commit_log::scan::scan(
             &self.log,
             from,
@@ -216,7 +226,7 @@ impl ConsumeQueueStore {
     pub(super) fn is_head_missing(
         &self,
         queue: &ConsumeQueue,
-        expected: Option<&ExpectedQueueOffsetRange>,
+        expected: Option<&CheckpointedQueueOffsetRange>,
     ) -> Result<bool, StoreError> {
         let first = {
             let inner = queue.inner.lock();
@@ -299,24 +309,24 @@ impl ConsumeQueueStore {
         self.correct_min(queue, self.log.min_offset())
     }
 
-    pub(crate) fn set_expected(&self, expected: ExpectedQueueOffsetRanges) {
-        *self.expected_ranges.lock() = expected;
+    pub(crate) fn set_expected(&self, expected: CheckpointedQueueOffsetRanges) {
+        *self.checkpointed_ranges.lock() = expected;
     }
 
     /// Whether some queues have not been compared with their expected content yet.
     pub(crate) fn has_unverified_queues(&self) -> bool {
-        !self.expected_ranges.lock().is_empty()
+        !self.checkpointed_ranges.lock().is_empty()
     }
 
     /// The end of each loaded queue that has ever had a message.
     pub(crate) fn ends(&self) -> HashMap<u64, i64> {
         let mut ends = HashMap::new();
-        for queues in self.topics.read().values() {
+        for queues in self.queues_by_topic.read().values() {
             for slot in queues.values() {
                 if let LazyConsumeQueue::Loaded(queue) = &*slot.read()
                     && queue.max_offset() > 0
                 {
-                    ends.insert(queue.id, queue.max_offset());
+                    ends.insert(queue.instance_id, queue.max_offset());
                 }
             }
         }
@@ -326,9 +336,9 @@ impl ConsumeQueueStore {
     /// The content of every queue that is certain after a sync, for the table of queues. For loaded
     /// queues it is limited to `ends`, which the caller read before our own offsets. Later units
     /// lie behind those offsets, and losing them is not damage.
-    pub(crate) fn durable_ranges(&self, ends: &HashMap<u64, i64>) -> ExpectedQueueOffsetRanges {
-        let mut reached = self.expected_ranges.lock().clone();
-        for (topic, queues) in self.topics.read().iter() {
+    pub(crate) fn durable_ranges(&self, ends: &HashMap<u64, i64>) -> CheckpointedQueueOffsetRanges {
+        let mut reached = self.checkpointed_ranges.lock().clone();
+        for (topic, queues) in self.queues_by_topic.read().iter() {
             for (queue_id, slot) in queues {
                 if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
                     // Use `written_offset` and not `max_offset`, because units that arrived since
@@ -338,10 +348,10 @@ impl ConsumeQueueStore {
                         continue;
                     };
                     let end = ends
-                        .get(&queue.id)
-                        .map_or(0, |end| inner.written_offset.min(*end));
+                        .get(&queue.instance_id)
+                        .map_or(0, |end| inner.written_until_queue_offset.min(*end));
                     if end > 0 {
-                        let extent = ExpectedQueueOffsetRange {
+                        let extent = CheckpointedQueueOffsetRange {
                             first_offset: (base / UNIT as u64) as i64,
                             max_offset: end,
                         };
@@ -375,7 +385,7 @@ impl ConsumeQueueStore {
         let n = self.log.read(unit.phy_offset as u64, &mut head)?;
         Ok(n == head.len()
             && record::peek(&head)
-                == (PeekedCommitLogRecord::Record {
+                == (CommitLogRecordPeekResult::Record {
                     size: unit.size as usize,
                 })
             && record::i32_at(&head, 12) == Some(queue.queue_id)

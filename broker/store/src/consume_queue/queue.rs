@@ -8,30 +8,30 @@ pub struct ConsumeQueue {
     pub(super) queue_id: i32,
     /// Java hash of `topic#`, the common prefix of the topic's index keys.
     pub(super) index_key_prefix_hash: i32,
-    pub(super) id: u64,
+    pub(super) instance_id: u64,
     /// Only a handle: the units are in the [index of the light queues](super::light).
-    pub(crate) is_light: bool,
+    pub(crate) is_light_queue: bool,
     pub(super) dir: PathBuf,
     /// Next offset to assign. Changed only under the append lock, or by recovery.
-    pub(super) next_offset: AtomicI64,
+    pub(super) next_append_offset: AtomicI64,
     pub(super) min_offset: AtomicI64,
     /// min <= max <= next.
     pub(super) max_offset: AtomicI64,
     /// The queue is in the list of queues with unwritten units.
-    pub(super) dirty: AtomicBool,
+    pub(super) has_unwritten_units: AtomicBool,
     pub(super) deleted: AtomicBool,
     /// [`REFUSED`] and [`WATCHED`].
-    pub(super) flags: AtomicU8,
+    pub(super) append_control_flags: AtomicU8,
     pub(super) inner: Mutex<ConsumeQueueInner>,
 }
 
 #[derive(Default)]
 pub(super) struct ConsumeQueueInner {
     /// Units `tail_start..max`.
-    pub(super) tail: VecDeque<CqUnit>,
-    pub(super) tail_start: i64,
+    pub(super) cached_tail_units: VecDeque<CqUnit>,
+    pub(super) cached_tail_start_offset: i64,
     /// Units below this are written to files. tail_start <= written, unless the queue is empty.
-    pub(super) written_offset: i64,
+    pub(super) written_until_queue_offset: i64,
     /// Positions of the files' first bytes, sorted.
     pub(super) file_start_positions: Vec<u64>,
 }
@@ -42,15 +42,15 @@ impl ConsumeQueue {
             topic: topic.into(),
             queue_id,
             index_key_prefix_hash: record::java_hash(record::java_hash(0, topic), "#"),
-            id: u64::MAX,
-            is_light: false,
+            instance_id: u64::MAX,
+            is_light_queue: false,
             dir: PathBuf::new(),
-            next_offset: AtomicI64::new(offsets.end),
+            next_append_offset: AtomicI64::new(offsets.end),
             min_offset: AtomicI64::new(offsets.start),
             max_offset: AtomicI64::new(offsets.end),
-            dirty: AtomicBool::new(false),
+            has_unwritten_units: AtomicBool::new(false),
             deleted: AtomicBool::new(false),
-            flags: AtomicU8::new(0),
+            append_control_flags: AtomicU8::new(0),
             inner: Mutex::new(ConsumeQueueInner::default()),
         }
     }
@@ -79,7 +79,7 @@ impl ConsumeQueue {
 
     /// The offset that the next appended record will get; at least `max_offset`.
     pub fn end_offset(&self) -> i64 {
-        self.next_offset
+        self.next_append_offset
             .load(Ordering::Relaxed)
             .max(self.max_offset())
     }
@@ -90,14 +90,15 @@ impl ConsumeQueue {
 
     /// What an append has to know about this queue; 0 for nearly all queues.
     pub(crate) fn flags(&self) -> u8 {
-        self.flags.load(Ordering::Relaxed)
+        self.append_control_flags.load(Ordering::Relaxed)
     }
 
     pub(super) fn mark(&self, mark: u8, is_set: bool) {
         if is_set {
-            self.flags.fetch_or(mark, Ordering::Relaxed)
+            self.append_control_flags.fetch_or(mark, Ordering::Relaxed)
         } else {
-            self.flags.fetch_and(!mark, Ordering::Relaxed)
+            self.append_control_flags
+                .fetch_and(!mark, Ordering::Relaxed)
         };
     }
 
@@ -117,8 +118,8 @@ impl ConsumeQueue {
 
     /// Assigns the next offset. Call it only under the append lock.
     pub(crate) fn take_offset(&self) -> i64 {
-        let offset = self.next_offset.load(Ordering::Relaxed);
-        self.next_offset.store(offset + 1, Ordering::Relaxed);
+        let offset = self.next_append_offset.load(Ordering::Relaxed);
+        self.next_append_offset.store(offset + 1, Ordering::Relaxed);
         offset
     }
 
@@ -127,16 +128,16 @@ impl ConsumeQueue {
     pub(crate) fn units_in_memory(&self, offset: i64, count: usize, out: &mut Vec<CqUnit>) -> bool {
         let inner = self.inner.lock();
         let Some(from) = offset
-            .checked_sub(inner.tail_start)
+            .checked_sub(inner.cached_tail_start_offset)
             .and_then(|n| usize::try_from(n).ok())
         else {
             return false;
         };
-        if from >= inner.tail.len() {
+        if from >= inner.cached_tail_units.len() {
             return false;
         }
-        let to = inner.tail.len().min(from + count);
-        out.extend(inner.tail.range(from..to));
+        let to = inner.cached_tail_units.len().min(from + count);
+        out.extend(inner.cached_tail_units.range(from..to));
         true
     }
 }

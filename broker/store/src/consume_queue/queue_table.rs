@@ -14,37 +14,38 @@ const MAGIC: &[u8; 8] = b"RCqtab02";
 
 /// The range of offsets that a queue must have at least.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ExpectedQueueOffsetRange {
+pub(crate) struct CheckpointedQueueOffsetRange {
     /// First offset in the queue's files, whether it is readable or not.
     pub(crate) first_offset: i64,
     /// Offset after the last one that was synced.
     pub(crate) max_offset: i64,
 }
 
-pub(crate) type ExpectedQueueOffsetRanges = HashMap<(String, i32), ExpectedQueueOffsetRange>;
+pub(crate) type CheckpointedQueueOffsetRanges =
+    HashMap<(String, i32), CheckpointedQueueOffsetRange>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct QueueAndIndexManifest {
-    pub(crate) queues: ExpectedQueueOffsetRanges,
+pub(crate) struct ConsumeQueueAndIndexManifest {
+    pub(crate) queues: CheckpointedQueueOffsetRanges,
     /// Names of the index files as numbers, oldest first.
-    pub(crate) index_files: Vec<u64>,
+    pub(crate) index_file_names: Vec<u64>,
 }
 
 /// A table that is missing or damaged expects nothing.
-pub(crate) fn read(path: &Path) -> io::Result<QueueAndIndexManifest> {
+pub(crate) fn read(path: &Path) -> io::Result<ConsumeQueueAndIndexManifest> {
     let bytes = match fs::read(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            return Ok(QueueAndIndexManifest::default());
+            return Ok(ConsumeQueueAndIndexManifest::default());
         }
         bytes => bytes?,
     };
     Ok(decode(&bytes).unwrap_or_else(|| {
         tracing::warn!(file = %path.display(), "the table of queues is damaged, and is ignored");
-        QueueAndIndexManifest::default()
+        ConsumeQueueAndIndexManifest::default()
     }))
 }
 
-pub(crate) fn decode(bytes: &[u8]) -> Option<QueueAndIndexManifest> {
+pub(crate) fn decode(bytes: &[u8]) -> Option<ConsumeQueueAndIndexManifest> {
     let (content, crc) = bytes.split_at_checked(bytes.len().checked_sub(4)?)?;
     if crc32fast::hash(content).to_be_bytes() != crc {
         return None;
@@ -55,11 +56,11 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<QueueAndIndexManifest> {
         rest = left;
         Some(taken)
     };
-    let mut expected = QueueAndIndexManifest::default();
+    let mut expected = ConsumeQueueAndIndexManifest::default();
     let files = u32::from_be_bytes(take(4)?.try_into().ok()?);
     for _ in 0..files {
         let name = u64::from_be_bytes(take(8)?.try_into().ok()?);
-        expected.index_files.push(name);
+        expected.index_file_names.push(name);
     }
     while let Some(len) = take(2) {
         let topic = take(usize::from(u16::from_be_bytes(len.try_into().ok()?)))?;
@@ -67,7 +68,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<QueueAndIndexManifest> {
         let queue_id = i32::from_be_bytes(take(4)?.try_into().ok()?);
         let first_offset = i64::from_be_bytes(take(8)?.try_into().ok()?);
         let max_offset = i64::from_be_bytes(take(8)?.try_into().ok()?);
-        let extent = ExpectedQueueOffsetRange {
+        let extent = CheckpointedQueueOffsetRange {
             first_offset,
             max_offset,
         };
@@ -76,10 +77,10 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<QueueAndIndexManifest> {
     Some(expected)
 }
 
-pub(crate) fn write(path: &Path, expected: &QueueAndIndexManifest) -> io::Result<()> {
+pub(crate) fn write(path: &Path, expected: &ConsumeQueueAndIndexManifest) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
-    bytes.extend_from_slice(&(expected.index_files.len() as u32).to_be_bytes());
-    for name in &expected.index_files {
+    bytes.extend_from_slice(&(expected.index_file_names.len() as u32).to_be_bytes());
+    for name in &expected.index_file_names {
         bytes.extend_from_slice(&name.to_be_bytes());
     }
     for ((topic, queue_id), extent) in &expected.queues {
@@ -108,32 +109,38 @@ mod tests {
     fn a_table_reads_back_and_a_damaged_one_says_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("queues");
-        let extent = |first_offset, max_offset| ExpectedQueueOffsetRange {
+        let extent = |first_offset, max_offset| CheckpointedQueueOffsetRange {
             first_offset,
             max_offset,
         };
-        let queues = ExpectedQueueOffsetRanges::from([
+        let queues = CheckpointedQueueOffsetRanges::from([
             (("t".to_owned(), 0), extent(0, 5)),
             (("中".to_owned(), 7), extent(300, 1 << 40)),
         ]);
         let index_files = vec![20_261_121_000_000_000];
-        let expected = QueueAndIndexManifest {
+        let expected = ConsumeQueueAndIndexManifest {
             queues,
-            index_files,
+            index_file_names: index_files,
         };
         write(&path, &expected).unwrap();
         assert_eq!(read(&path).unwrap(), expected);
         let mut bytes = fs::read(&path).unwrap();
         bytes[12] ^= 1;
         fs::write(&path, bytes).unwrap();
-        assert_eq!(read(&path).unwrap(), QueueAndIndexManifest::default());
+        assert_eq!(
+            read(&path).unwrap(),
+            ConsumeQueueAndIndexManifest::default()
+        );
     }
 
     #[test]
     fn a_table_that_cannot_be_read_does_not_count_as_missing() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("queues");
-        assert_eq!(read(&path).unwrap(), QueueAndIndexManifest::default());
+        assert_eq!(
+            read(&path).unwrap(),
+            ConsumeQueueAndIndexManifest::default()
+        );
         fs::create_dir(&path).unwrap();
         assert!(read(&path).is_err());
     }

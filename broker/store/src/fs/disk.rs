@@ -39,8 +39,8 @@ pub trait Disk: Send + Sync + 'static {
     /// Usage of the file system that contains `path`; zeros if it cannot be determined.
     fn usage(&self, path: &Path) -> DiskUsage {
         rustix::fs::statvfs(path).map_or(DiskUsage::default(), |stat| DiskUsage {
-            total: (stat.f_blocks - (stat.f_bfree - stat.f_bavail)) * stat.f_frsize,
-            free: stat.f_bavail * stat.f_frsize,
+            total_bytes: (stat.f_blocks - (stat.f_bfree - stat.f_bavail)) * stat.f_frsize,
+            free_bytes: stat.f_bavail * stat.f_frsize,
         })
     }
 }
@@ -50,18 +50,18 @@ pub trait Disk: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DiskUsage {
     /// Used plus available bytes.
-    pub total: u64,
+    pub total_bytes: u64,
     /// Bytes available to an unprivileged process.
-    pub free: u64,
+    pub free_bytes: u64,
 }
 
 impl DiskUsage {
     /// The used fraction, from 0 to 1.
     pub(crate) fn ratio(self) -> f64 {
-        if self.total == 0 {
+        if self.total_bytes == 0 {
             0.0
         } else {
-            1.0 - self.free as f64 / self.total as f64
+            1.0 - self.free_bytes as f64 / self.total_bytes as f64
         }
     }
 }

@@ -53,16 +53,16 @@ const SLOT: usize = 4096;
 /// still valid.
 pub struct DoubleBufferedFile {
     path: PathBuf,
-    open: Option<OpenDoubleBufferedFile>,
+    handle: Option<DoubleBufferedFileHandle>,
 }
 
-struct OpenDoubleBufferedFile {
+struct DoubleBufferedFileHandle {
     file: File,
     /// Size of one slot in bytes.
     slot_len: usize,
     /// Index of the valid slot, and its number.
     newest_slot: usize,
-    sequence: u64,
+    newest_slot_sequence: u64,
 }
 
 fn encode(number: u64, content: &[u8]) -> Vec<u8> {
@@ -106,7 +106,7 @@ fn newest(bytes: &[u8]) -> Option<(usize, u64, &[u8])> {
 impl DoubleBufferedFile {
     /// Does not create or read the file.
     pub fn new(path: PathBuf) -> Self {
-        Self { path, open: None }
+        Self { path, handle: None }
     }
 
     /// Returns the content, or `None` if the file does not exist. The error kind is `InvalidData`
@@ -129,7 +129,7 @@ impl DoubleBufferedFile {
 
     /// Opens the file and reads it from disk instead of the page cache. The page cache can contain
     /// a save that never reached the disk.
-    fn open(path: &Path) -> io::Result<Option<OpenDoubleBufferedFile>> {
+    fn open(path: &Path) -> io::Result<Option<DoubleBufferedFileHandle>> {
         let file = match OpenOptions::new().read(true).write(true).open(path) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -139,11 +139,11 @@ impl DoubleBufferedFile {
         crate::fs::platform::drop_page_cache(&file, 0, file.metadata()?.len());
         let bytes = fs::read(path)?;
         Ok(
-            newest(&bytes).map(|(newest_slot, sequence, _)| OpenDoubleBufferedFile {
+            newest(&bytes).map(|(newest_slot, sequence, _)| DoubleBufferedFileHandle {
                 file,
                 slot_len: bytes.len() / 2,
                 newest_slot,
-                sequence,
+                newest_slot_sequence: sequence,
             }),
         )
     }
@@ -161,7 +161,7 @@ impl DoubleBufferedFile {
     /// If writing or syncing fails.
     pub fn save(&mut self, content: &[u8]) -> io::Result<()> {
         if self
-            .open
+            .handle
             .as_ref()
             .is_some_and(|slots| HEAD + content.len() <= slots.slot_len)
         {
@@ -172,10 +172,11 @@ impl DoubleBufferedFile {
         bytes.resize(2 * bytes.len().next_multiple_of(SLOT), 0);
         let replaced = replace_file(&self.path, &bytes);
         match replaced {
-            Err(e) if e.kind() == io::ErrorKind::StorageFull && self.open.is_none() => {
-                self.open = Self::open(&self.path)?;
-                let fits = |slots: &OpenDoubleBufferedFile| HEAD + content.len() <= slots.slot_len;
-                if self.open.as_ref().is_some_and(fits) {
+            Err(e) if e.kind() == io::ErrorKind::StorageFull && self.handle.is_none() => {
+                self.handle = Self::open(&self.path)?;
+                let fits =
+                    |slots: &DoubleBufferedFileHandle| HEAD + content.len() <= slots.slot_len;
+                if self.handle.as_ref().is_some_and(fits) {
                     self.save_in_place(content)
                 } else {
                     Err(e)
@@ -183,22 +184,22 @@ impl DoubleBufferedFile {
             }
             Err(e) => Err(e),
             Ok(()) => {
-                self.open = Self::open(&self.path)?;
+                self.handle = Self::open(&self.path)?;
                 Ok(())
             }
         }
     }
 
     fn save_in_place(&mut self, content: &[u8]) -> io::Result<()> {
-        let Some(slots) = &mut self.open else {
+        let Some(slots) = &mut self.handle else {
             return Err(io::ErrorKind::NotFound.into());
         };
-        let (at, number) = (1 - slots.newest_slot, slots.sequence + 1);
+        let (at, number) = (1 - slots.newest_slot, slots.newest_slot_sequence + 1);
         let place = (at * slots.slot_len) as u64;
         slots.file.write_all_at(&encode(number, content), place)?;
         slots.file.sync_data()?;
         slots.newest_slot = at;
-        slots.sequence = number;
+        slots.newest_slot_sequence = number;
         Ok(())
     }
 }

@@ -69,27 +69,28 @@ impl StoreCheckpoint {
 /// Where recovery may start reading the log. Valid only together with the checkpoint that it
 /// contains. If the file `checkpoint` differs, another broker has used this store since.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RecoveryOffsets {
+pub(crate) struct CrashRecoveryCheckpoint {
     pub(crate) checkpoint: StoreCheckpoint,
-    pub(crate) boot_id: [u8; 16],
+    pub(crate) os_boot_id: [u8; 16],
     /// Queues and index contain everything below this position, at least in the page cache.
-    pub(crate) dispatched: u64,
-    /// Queues and index are on disk below this position. Never greater than `dispatched`.
-    pub(crate) dispatch_synced: u64,
-    /// Start of the last record below `dispatched`, or `u64::MAX`. Recovery checks that it still
-    /// exists.
-    pub(crate) last_record_offset: u64,
+    pub(crate) dispatched_phy_offset: u64,
+    /// Queues and index are on disk below this position. Never greater than
+    /// `dispatched_phy_offset`.
+    pub(crate) dispatch_synced_phy_offset: u64,
+    /// Start of the last record below `dispatched_phy_offset`, or `u64::MAX`. Recovery checks that
+    /// it still exists.
+    pub(crate) last_record_phy_offset: u64,
     pub(crate) queue_count: u64,
     /// Start of the last record in the index, or `u64::MAX` if the index is empty.
-    pub(crate) last_indexed_offset: u64,
+    pub(crate) last_indexed_phy_offset: u64,
     /// The table of queues does not count the records from this position on. No queue was deleted
     /// or truncated after it.
-    pub(crate) queue_table_end: u64,
+    pub(crate) queue_manifest_end_phy_offset: u64,
 }
 
-/// Result of [`RecoveryOffsets::read`].
-pub(crate) enum RecoveryOffsetsReadResult {
-    Valid(RecoveryOffsets),
+/// Result of [`CrashRecoveryCheckpoint::read`].
+pub(crate) enum CrashRecoveryCheckpointReadResult {
+    Valid(CrashRecoveryCheckpoint),
     Nothing,
     /// Another broker has used the store since.
     Outdated,
@@ -98,7 +99,7 @@ pub(crate) enum RecoveryOffsetsReadResult {
 const OFFSETS_MAGIC: &[u8; 8] = b"RCoffs02";
 const OFFSETS_LEN: usize = 8 + CHECKPOINT_FIELDS + 16 + 6 * 8 + 4;
 
-impl RecoveryOffsets {
+impl CrashRecoveryCheckpoint {
     fn encode(&self) -> [u8; OFFSETS_LEN] {
         let mut out = [0; OFFSETS_LEN];
         let mut at = 0;
@@ -108,14 +109,14 @@ impl RecoveryOffsets {
         };
         put(OFFSETS_MAGIC);
         put(&self.checkpoint.encode());
-        put(&self.boot_id);
+        put(&self.os_boot_id);
         for field in [
-            self.dispatched,
-            self.dispatch_synced,
-            self.last_record_offset,
+            self.dispatched_phy_offset,
+            self.dispatch_synced_phy_offset,
+            self.last_record_phy_offset,
             self.queue_count,
-            self.last_indexed_offset,
-            self.queue_table_end,
+            self.last_indexed_phy_offset,
+            self.queue_manifest_end_phy_offset,
         ] {
             put(&field.to_be_bytes());
         }
@@ -125,7 +126,7 @@ impl RecoveryOffsets {
     }
 
     /// Reads the files of a store that a broker may be using, and changes nothing.
-    pub(crate) fn read(root: &Path) -> Result<RecoveryOffsetsReadResult, StoreError> {
+    pub(crate) fn read(root: &Path) -> Result<CrashRecoveryCheckpointReadResult, StoreError> {
         let read = |name: &str| match fs::read(root.join(name)) {
             Ok(bytes) => Ok(bytes),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -135,11 +136,11 @@ impl RecoveryOffsets {
         let checkpoint = checkpoint.first_chunk().map(StoreCheckpoint::decode);
         let offsets = offsets.first_chunk().and_then(Self::decode);
         Ok(match offsets {
-            None => RecoveryOffsetsReadResult::Nothing,
+            None => CrashRecoveryCheckpointReadResult::Nothing,
             Some(own) if Some(own.checkpoint) == checkpoint => {
-                RecoveryOffsetsReadResult::Valid(own)
+                CrashRecoveryCheckpointReadResult::Valid(own)
             }
-            Some(_) => RecoveryOffsetsReadResult::Outdated,
+            Some(_) => CrashRecoveryCheckpointReadResult::Outdated,
         })
     }
 
@@ -153,13 +154,13 @@ impl RecoveryOffsets {
         let field = |i: usize| Some(crate::commit_log::record::i64_at(content, at + i * 8)? as u64);
         Some(Self {
             checkpoint: StoreCheckpoint::decode(content[8..8 + CHECKPOINT_FIELDS].try_into().ok()?),
-            boot_id: content[8 + CHECKPOINT_FIELDS..at].try_into().ok()?,
-            dispatched: field(0)?,
-            dispatch_synced: field(1)?,
-            last_record_offset: field(2)?,
+            os_boot_id: content[8 + CHECKPOINT_FIELDS..at].try_into().ok()?,
+            dispatched_phy_offset: field(0)?,
+            dispatch_synced_phy_offset: field(1)?,
+            last_record_phy_offset: field(2)?,
             queue_count: field(3)?,
-            last_indexed_offset: field(4)?,
-            queue_table_end: field(5)?,
+            last_indexed_phy_offset: field(4)?,
+            queue_manifest_end_phy_offset: field(5)?,
         })
     }
 }
@@ -192,14 +193,14 @@ fn is_known_and_equal(noted: &[u8; 16], here: &[u8; 16]) -> bool {
 
 pub(crate) struct StoreCheckpointFiles {
     checkpoint: File,
-    offsets: File,
+    crash_recovery_checkpoint: File,
 }
 
 impl StoreCheckpointFiles {
     /// Opens or creates both files. The offsets are `None` if they do not belong to the checkpoint.
     pub(crate) fn open(
         root: &Path,
-    ) -> Result<(Self, StoreCheckpoint, Option<RecoveryOffsets>), StoreError> {
+    ) -> Result<(Self, StoreCheckpoint, Option<CrashRecoveryCheckpoint>), StoreError> {
         let open = |name: &str| {
             let path = root.join(name);
             OpenOptions::new()
@@ -212,7 +213,7 @@ impl StoreCheckpointFiles {
         };
         let files = Self {
             checkpoint: open("checkpoint")?,
-            offsets: open("offsets")?,
+            crash_recovery_checkpoint: open("offsets")?,
         };
         let path = root.join("checkpoint");
         let mut bytes = [0; CHECKPOINT_FIELDS];
@@ -231,26 +232,29 @@ impl StoreCheckpointFiles {
         }
         let checkpoint = StoreCheckpoint::decode(&bytes);
         let mut bytes = [0; OFFSETS_LEN];
-        read_full_at(&files.offsets, &mut bytes, 0)
+        read_full_at(&files.crash_recovery_checkpoint, &mut bytes, 0)
             .map_err(|e| StoreError::io("read", root.join("offsets"), e))?;
-        let offsets = RecoveryOffsets::decode(&bytes).filter(|o| o.checkpoint == checkpoint);
+        let offsets =
+            CrashRecoveryCheckpoint::decode(&bytes).filter(|o| o.checkpoint == checkpoint);
         Ok((files, checkpoint, offsets))
     }
 
-    pub(crate) fn write(&self, offsets: &RecoveryOffsets) -> io::Result<()> {
+    pub(crate) fn write(&self, offsets: &CrashRecoveryCheckpoint) -> io::Result<()> {
         self.checkpoint
             .write_all_at(&offsets.checkpoint.encode(), 0)?;
-        self.offsets.write_all_at(&offsets.encode(), 0)
+        self.crash_recovery_checkpoint
+            .write_all_at(&offsets.encode(), 0)
     }
 
     /// Invalidates our own offsets.
     pub(crate) fn invalidate_offsets(&self) -> io::Result<()> {
-        self.offsets.write_all_at(&[0; OFFSETS_LEN], 0)
+        self.crash_recovery_checkpoint
+            .write_all_at(&[0; OFFSETS_LEN], 0)
     }
 
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.checkpoint.sync_data()?;
-        self.offsets.sync_data()
+        self.crash_recovery_checkpoint.sync_data()
     }
 }
 
@@ -275,15 +279,15 @@ mod tests {
             logics_msg_timestamp: 8_000,
             ..Default::default()
         };
-        let offsets = RecoveryOffsets {
+        let offsets = CrashRecoveryCheckpoint {
             checkpoint,
-            boot_id: boot_id(),
-            dispatched: 7,
-            dispatch_synced: 5,
-            last_record_offset: 3,
+            os_boot_id: boot_id(),
+            dispatched_phy_offset: 7,
+            dispatch_synced_phy_offset: 5,
+            last_record_phy_offset: 3,
             queue_count: 2,
-            last_indexed_offset: 3,
-            queue_table_end: 6,
+            last_indexed_phy_offset: 3,
+            queue_manifest_end_phy_offset: 6,
         };
         files.write(&offsets).unwrap();
         let (files, read, own) = StoreCheckpointFiles::open(dir.path()).unwrap();
@@ -292,10 +296,13 @@ mod tests {
             fs::metadata(dir.path().join("checkpoint")).unwrap().len(),
             CHECKPOINT_LEN
         );
-        files.offsets.write_all_at(&[0xff], 60).unwrap();
+        files
+            .crash_recovery_checkpoint
+            .write_all_at(&[0xff], 60)
+            .unwrap();
         assert_eq!(StoreCheckpointFiles::open(dir.path()).unwrap().2, None);
         files
-            .write(&RecoveryOffsets {
+            .write(&CrashRecoveryCheckpoint {
                 checkpoint,
                 ..Default::default()
             })

@@ -35,7 +35,7 @@ const FILE: &str = "flushed";
 
 /// What the last process saved, if the machine was not restarted since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SavedFlushState {
+pub(crate) struct SavedCommitLogFlushState {
     /// The log was synced up to this position.
     pub(crate) flushed_offset: u64,
     /// A write or a sync failed. Data that was not synced can disappear when it leaves the page
@@ -43,7 +43,7 @@ pub(crate) struct SavedFlushState {
     pub(crate) io_failed: bool,
 }
 
-impl SavedFlushState {
+impl SavedCommitLogFlushState {
     fn encode(self, boot: [u8; 16]) -> [u8; LEN] {
         let mut out = [0; LEN];
         out[..8].copy_from_slice(MAGIC);
@@ -81,17 +81,19 @@ impl SavedFlushState {
     }
 }
 
-pub(crate) struct FlushStateFile {
+pub(crate) struct CommitLogFlushStateFile {
     path: PathBuf,
     file: File,
-    boot_id: [u8; 16],
-    saved: Mutex<SavedFlushState>,
+    os_boot_id: [u8; 16],
+    saved: Mutex<SavedCommitLogFlushState>,
 }
 
-impl FlushStateFile {
-    /// Opens the file in this directory and returns what it says. Call [`FlushStateFile::begin`]
-    /// before writing to the log.
-    pub(crate) fn open(root: &Path) -> Result<(Self, Option<SavedFlushState>), StoreError> {
+impl CommitLogFlushStateFile {
+    /// Opens the file in this directory and returns what it says. Call
+    /// [`CommitLogFlushStateFile::begin`] before writing to the log.
+    pub(crate) fn open(
+        root: &Path,
+    ) -> Result<(Self, Option<SavedCommitLogFlushState>), StoreError> {
         let path = root.join(FILE);
         let file = OpenOptions::new()
             .read(true)
@@ -103,12 +105,12 @@ impl FlushStateFile {
         let mut bytes = [0; LEN];
         read_full_at(&file, &mut bytes, 0).map_err(|e| StoreError::io("read", &path, e))?;
         let boot = boot_id();
-        let noted = SavedFlushState::decode(&bytes, boot);
+        let noted = SavedCommitLogFlushState::decode(&bytes, boot);
         let mark = Self {
             path,
             file,
-            boot_id: boot,
-            saved: Mutex::new(noted.unwrap_or(SavedFlushState {
+            os_boot_id: boot,
+            saved: Mutex::new(noted.unwrap_or(SavedCommitLogFlushState {
                 flushed_offset: 0,
                 io_failed: false,
             })),
@@ -116,15 +118,15 @@ impl FlushStateFile {
         Ok((mark, noted))
     }
 
-    fn change(&self, change: impl FnOnce(&mut SavedFlushState)) -> Result<(), StoreError> {
+    fn change(&self, change: impl FnOnce(&mut SavedCommitLogFlushState)) -> Result<(), StoreError> {
         let mut noted = self.saved.lock();
         change(&mut noted);
         self.write(*noted)
             .map_err(|e| StoreError::io("write", &self.path, e))
     }
 
-    fn write(&self, noted: SavedFlushState) -> io::Result<()> {
-        self.file.write_all_at(&noted.encode(self.boot_id), 0)
+    fn write(&self, noted: SavedCommitLogFlushState) -> io::Result<()> {
+        self.file.write_all_at(&noted.encode(self.os_boot_id), 0)
     }
 
     /// Starts a new process's record: the log is on disk up to `flushed`. A failure of the last
@@ -137,7 +139,7 @@ impl FlushStateFile {
     /// which is safe.
     pub(crate) fn record_sync(&self, flushed_offset: u64) {
         let noted = self.change(|noted| {
-            *noted = SavedFlushState {
+            *noted = SavedCommitLogFlushState {
                 flushed_offset,
                 io_failed: false,
             }
@@ -192,21 +194,21 @@ mod tests {
     #[test]
     fn a_mark_speaks_of_this_run_of_the_kernel_only_and_not_when_it_is_damaged() {
         let dir = tempfile::tempdir().unwrap();
-        let (mark, none) = FlushStateFile::open(dir.path()).unwrap();
+        let (mark, none) = CommitLogFlushStateFile::open(dir.path()).unwrap();
         assert_eq!(none, None);
         mark.begin(5).unwrap();
         mark.record_sync(9);
         mark.record_failure();
-        let noted = SavedFlushState {
+        let noted = SavedCommitLogFlushState {
             flushed_offset: 9,
             io_failed: true,
         };
-        let (mark, read) = FlushStateFile::open(dir.path()).unwrap();
+        let (mark, read) = CommitLogFlushStateFile::open(dir.path()).unwrap();
         assert_eq!(read, Some(noted));
         mark.begin(7).unwrap();
         mark.record_truncation(8).unwrap();
         assert!(
-            FlushStateFile::open(dir.path())
+            CommitLogFlushStateFile::open(dir.path())
                 .unwrap()
                 .1
                 .unwrap()
@@ -214,18 +216,25 @@ mod tests {
         );
         mark.record_sync(7);
         mark.record_truncation(6).unwrap();
-        let (_, read) = FlushStateFile::open(dir.path()).unwrap();
+        let (_, read) = CommitLogFlushStateFile::open(dir.path()).unwrap();
         assert_eq!(
             read.map(|n| (n.flushed_offset, n.io_failed)),
             Some((6, false))
         );
         let bytes = noted.encode([7; 16]);
-        assert_eq!(SavedFlushState::decode(&bytes, [7; 16]), Some(noted));
-        assert_eq!(SavedFlushState::decode(&bytes, [8; 16]), None);
+        assert_eq!(
+            SavedCommitLogFlushState::decode(&bytes, [7; 16]),
+            Some(noted)
+        );
+        assert_eq!(SavedCommitLogFlushState::decode(&bytes, [8; 16]), None);
         for at in 0..LEN {
             let mut bad = bytes;
             bad[at] ^= 1;
-            assert_eq!(SavedFlushState::decode(&bad, [7; 16]), None, "byte {at}");
+            assert_eq!(
+                SavedCommitLogFlushState::decode(&bad, [7; 16]),
+                None,
+                "byte {at}"
+            );
         }
     }
 }

@@ -18,10 +18,10 @@ pub(super) fn catch_up(
     position: u64,
     is_foreign: bool,
 ) -> Result<(), StoreError> {
-    let (light, min) = (&queues.light, log.min_offset());
+    let (light, min) = (&queues.light_queue_index, log.min_offset());
     let has_own_files = !queues.light_queues_with_files().is_empty();
     // Apache's broker can also have them in RocksDB.
-    let may_exist = light.has_files() || has_own_files || is_foreign && config.light_queues;
+    let may_exist = light.has_files() || has_own_files || is_foreign && config.enable_lmq;
     if !may_exist {
         light.cover(position);
         return Ok(());
@@ -47,7 +47,7 @@ pub(super) fn dispatch(
     record: &StoredRecord<'_>,
     config: &StoreConfig,
 ) -> Result<(), StoreError> {
-    let light = &queues.light;
+    let light = &queues.light_queue_index;
     let mut places = lmq::lmq_offsets(record);
     if light.owns(record.topic) && record.queue_id == 0 && record::enters_queue(record.sys_flag) {
         places.insert(0, (record.topic.to_owned(), record.queue_offset));

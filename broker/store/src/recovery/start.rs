@@ -1,6 +1,6 @@
 //! Decides where recovery starts to read the log for the queues and for the index.
 
-use crate::recovery::checkpoint::RecoveryOffsets;
+use crate::recovery::checkpoint::CrashRecoveryCheckpoint;
 
 /// What is known before the log is read.
 #[derive(Clone, Debug, Default)]
@@ -10,19 +10,19 @@ pub(super) struct StoreRecoveryInputs {
     pub(super) last_segment_end: u64,
     pub(super) was_clean_shutdown: bool,
     /// Our own offsets, if the last record that they name exists.
-    pub(super) recovery_offsets: Option<RecoveryOffsets>,
-    /// Everything that `recovery_offsets` names was written since the machine started, or by a
+    pub(super) recovery_checkpoint: Option<CrashRecoveryCheckpoint>,
+    /// Everything that `recovery_checkpoint` names was written since the machine started, or by a
     /// clean stop.
-    pub(super) recovery_offsets_intact: bool,
+    pub(super) is_checkpointed_data_intact: bool,
     /// If the newest records are lost, but not the synced ones: the end of the synced ones.
-    pub(super) lost_after_offset: Option<u64>,
+    pub(super) records_lost_after_phy_offset: Option<u64>,
     /// Number of queues on disk.
     pub(super) queue_count: u64,
 }
 
 /// Where to start reading for the queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum QueueRecoveryStartPoint {
+pub(super) enum ConsumeQueueRecoveryStartPoint {
     At(u64),
     /// At the newest record that a queue names.
     NewestInQueues,
@@ -32,47 +32,50 @@ pub(super) enum QueueRecoveryStartPoint {
 
 impl StoreRecoveryInputs {
     /// Our own offsets, if nothing that they name can be missing.
-    pub(super) fn complete_offsets(&self) -> Option<&RecoveryOffsets> {
-        self.recovery_offsets
+    pub(super) fn complete_offsets(&self) -> Option<&CrashRecoveryCheckpoint> {
+        self.recovery_checkpoint
             .as_ref()
-            .filter(|_| self.recovery_offsets_intact)
+            .filter(|_| self.is_checkpointed_data_intact)
     }
 
     /// Whether there are fewer queues on disk than our own offsets name.
     pub(super) fn lacks_queues(&self) -> bool {
-        self.recovery_offsets
+        self.recovery_checkpoint
             .as_ref()
             .is_some_and(|own| self.queue_count < own.queue_count)
     }
 
-    pub(super) fn for_queues(&self) -> QueueRecoveryStartPoint {
-        match (&self.recovery_offsets, self.complete_offsets()) {
+    pub(super) fn for_queues(&self) -> ConsumeQueueRecoveryStartPoint {
+        match (&self.recovery_checkpoint, self.complete_offsets()) {
             _ if self.lacks_queues()
-                || (self.recovery_offsets.is_none() && self.queue_count == 0) =>
+                || (self.recovery_checkpoint.is_none() && self.queue_count == 0) =>
             {
-                QueueRecoveryStartPoint::At(self.min_phy_offset)
+                ConsumeQueueRecoveryStartPoint::At(self.min_phy_offset)
             }
-            (_, Some(own)) => QueueRecoveryStartPoint::At(own.dispatched),
-            (Some(own), None) => QueueRecoveryStartPoint::At(own.dispatch_synced),
-            (None, None) => match self.lost_after_offset {
-                Some(synced) => QueueRecoveryStartPoint::At(synced),
-                None if self.was_clean_shutdown => QueueRecoveryStartPoint::NewestInQueues,
-                None => QueueRecoveryStartPoint::ByCheckpoint,
+            (_, Some(own)) => ConsumeQueueRecoveryStartPoint::At(own.dispatched_phy_offset),
+            (Some(own), None) => ConsumeQueueRecoveryStartPoint::At(own.dispatch_synced_phy_offset),
+            (None, None) => match self.records_lost_after_phy_offset {
+                Some(synced) => ConsumeQueueRecoveryStartPoint::At(synced),
+                None if self.was_clean_shutdown => ConsumeQueueRecoveryStartPoint::NewestInQueues,
+                None => ConsumeQueueRecoveryStartPoint::ByCheckpoint,
             },
         }
     }
 
     /// `last` is the newest record in the index.
     pub(super) fn for_index(&self, last: Option<u64>) -> u64 {
-        let start = match (last, &self.recovery_offsets) {
+        let start = match (last, &self.recovery_checkpoint) {
             // No record below `dispatched` had a key.
-            (None, Some(own)) if own.last_indexed_offset == u64::MAX => own.dispatched,
+            (None, Some(own)) if own.last_indexed_phy_offset == u64::MAX => {
+                own.dispatched_phy_offset
+            }
             (None, _) => self.min_phy_offset,
             (Some(last), _) => match self.complete_offsets() {
                 Some(own)
-                    if own.last_indexed_offset != u64::MAX && last >= own.last_indexed_offset =>
+                    if own.last_indexed_phy_offset != u64::MAX
+                        && last >= own.last_indexed_phy_offset =>
                 {
-                    own.dispatched.max(last)
+                    own.dispatched_phy_offset.max(last)
                 }
                 _ => last,
             },
@@ -100,14 +103,14 @@ mod tests {
         StoreRecoveryInputs {
             min_phy_offset: 100,
             last_segment_end: 1000,
-            recovery_offsets: Some(RecoveryOffsets {
-                dispatched: 900,
-                dispatch_synced: 700,
+            recovery_checkpoint: Some(CrashRecoveryCheckpoint {
+                dispatched_phy_offset: 900,
+                dispatch_synced_phy_offset: 700,
                 queue_count: 4,
-                last_indexed_offset: 850,
-                ..RecoveryOffsets::default()
+                last_indexed_phy_offset: 850,
+                ..CrashRecoveryCheckpoint::default()
             }),
-            recovery_offsets_intact: true,
+            is_checkpointed_data_intact: true,
             queue_count: 4,
             ..StoreRecoveryInputs::default()
         }
@@ -115,7 +118,7 @@ mod tests {
 
     fn without_own() -> StoreRecoveryInputs {
         StoreRecoveryInputs {
-            recovery_offsets: None,
+            recovery_checkpoint: None,
             ..known()
         }
     }
@@ -126,15 +129,15 @@ mod tests {
             (
                 "killed or stopped",
                 known(),
-                QueueRecoveryStartPoint::At(900),
+                ConsumeQueueRecoveryStartPoint::At(900),
             ),
             (
                 "power cut",
                 StoreRecoveryInputs {
-                    recovery_offsets_intact: false,
+                    is_checkpointed_data_intact: false,
                     ..known()
                 },
-                QueueRecoveryStartPoint::At(700),
+                ConsumeQueueRecoveryStartPoint::At(700),
             ),
             (
                 "a queue is missing",
@@ -142,7 +145,7 @@ mod tests {
                     queue_count: 3,
                     ..known()
                 },
-                QueueRecoveryStartPoint::At(100),
+                ConsumeQueueRecoveryStartPoint::At(100),
             ),
             (
                 "no queue, nothing known",
@@ -150,15 +153,15 @@ mod tests {
                     queue_count: 0,
                     ..without_own()
                 },
-                QueueRecoveryStartPoint::At(100),
+                ConsumeQueueRecoveryStartPoint::At(100),
             ),
             (
                 "the newest records are lost",
                 StoreRecoveryInputs {
-                    lost_after_offset: Some(700),
+                    records_lost_after_phy_offset: Some(700),
                     ..without_own()
                 },
-                QueueRecoveryStartPoint::At(700),
+                ConsumeQueueRecoveryStartPoint::At(700),
             ),
             (
                 "Apache's broker stopped",
@@ -166,12 +169,12 @@ mod tests {
                     was_clean_shutdown: true,
                     ..without_own()
                 },
-                QueueRecoveryStartPoint::NewestInQueues,
+                ConsumeQueueRecoveryStartPoint::NewestInQueues,
             ),
             (
                 "Apache's broker was killed",
                 without_own(),
-                QueueRecoveryStartPoint::ByCheckpoint,
+                ConsumeQueueRecoveryStartPoint::ByCheckpoint,
             ),
         ] {
             assert_eq!(known.for_queues(), start, "{case}");
@@ -182,14 +185,18 @@ mod tests {
     fn the_index_is_read_on_from_its_last_record() {
         let no_keys = |recovery_offsets_intact| {
             let mut known = known();
-            known.recovery_offsets.as_mut().unwrap().last_indexed_offset = u64::MAX;
+            known
+                .recovery_checkpoint
+                .as_mut()
+                .unwrap()
+                .last_indexed_phy_offset = u64::MAX;
             StoreRecoveryInputs {
-                recovery_offsets_intact,
+                is_checkpointed_data_intact: recovery_offsets_intact,
                 ..known
             }
         };
         let after_power_cut = StoreRecoveryInputs {
-            recovery_offsets_intact: false,
+            is_checkpointed_data_intact: false,
             ..known()
         };
         for (case, known, last, start) in [

@@ -20,7 +20,7 @@ impl MessageStore {
     ///
     /// If the store is unwritable, busy or not the leader, or a message exceeds a limit.
     pub fn append(&self, messages: &[PutMessage<'_>]) -> Result<AppendResult, PutError> {
-        self.append_with(DiskReservePriority::Producer, messages)
+        self.append_with(AppendPriorityOnFullDisk::Producer, messages)
     }
 
     /// Like [`MessageStore::append`], but `priority` decides whether a full disk refuses the
@@ -31,7 +31,7 @@ impl MessageStore {
     /// If the store is unwritable, busy or not the leader, or a message exceeds a limit.
     pub fn append_with(
         &self,
-        priority: DiskReservePriority,
+        priority: AppendPriorityOnFullDisk,
         messages: &[PutMessage<'_>],
     ) -> Result<AppendResult, PutError> {
         let mut encoded = SmallVec::<[_; 1]>::new();
@@ -56,7 +56,7 @@ impl MessageStore {
     /// If the store is unwritable, busy or not the leader, or a message exceeds a limit.
     pub fn append_with_state(
         &self,
-        priority: DiskReservePriority,
+        priority: AppendPriorityOnFullDisk,
         before: Option<PutMessage<'_>>,
         messages: &[PutMessage<'_>],
         behind: PutMessage<'_>,
@@ -82,7 +82,7 @@ impl MessageStore {
 
     /// Whether this is the log of a dledger member, in which each append is one entry.
     pub fn is_raft_log(&self) -> bool {
-        self.frames.is_some()
+        self.raft_frame_index.is_some()
     }
 
     /// `bytes` is `None` if the messages were refused.
@@ -110,7 +110,7 @@ impl MessageStore {
         encoded: &mut SmallVec<[EncodedRecord<'a>; 1]>,
     ) -> Result<(), PutError> {
         let limit = body_limit.saturating_add(record::RECORD_OVERHEAD);
-        let mut named = crate::consume_queue::lmq_dispatch::LmqRecordCounts::new();
+        let mut named = crate::consume_queue::lmq_dispatch::BatchRecordCountsByLmqName::new();
         encoded.reserve(messages.len());
         for message in messages {
             let topic = message.queue.topic();
@@ -148,8 +148,8 @@ impl MessageStore {
                 });
             }
             let is_lite = || message.properties.starts_with(LITE_PROPERTIES_PREFIX);
-            if (self.config.light_queues || is_lite()) && record.in_consume_queue {
-                record.lmq_dispatch = LmqDispatch::from_properties(
+            if (self.config.enable_lmq || is_lite()) && record.in_consume_queue {
+                record.lmq_dispatch = RecordLmqDispatchPlan::from_properties(
                     &self.queues,
                     self.config.max_light_queues,
                     topic,
@@ -177,7 +177,7 @@ impl MessageStore {
 
     /// Checks only the limits of the log itself. For data that can be sent again later.
     pub(super) fn check_log_capacity(&self, appended: u64, total: u64) -> Result<(), PutError> {
-        let kept = if self.frames.is_some() {
+        let kept = if self.raft_frame_index.is_some() {
             RAFT_ENTRY_RESERVE
         } else {
             0
@@ -192,7 +192,9 @@ impl MessageStore {
     }
 
     pub(super) fn check_ring_capacity(&self, appended: u64, total: u64) -> Result<(), PutError> {
-        if appended + total - self.written_offset.load(Ordering::Acquire) > self.ring.capacity() {
+        if appended + total - self.written_offset.load(Ordering::Acquire)
+            > self.tail_cache.capacity()
+        {
             return Err(PutError::Busy("too many bytes wait to be written"));
         }
         Ok(())
@@ -205,14 +207,14 @@ impl MessageStore {
         encoded: &mut [EncodedRecord<'_>],
         admit: impl FnOnce() -> Result<(), PutError>,
     ) -> Result<AppendResult, PutError> {
-        let prefix_len = match self.frames {
+        let prefix_len = match self.raft_frame_index {
             Some(_) => FRAME_HEADER,
             None => 0,
         };
         let index = self.index.is_some();
         let mut records = SmallVec::with_capacity(messages.len());
 
-        let mut guard = self.append.lock();
+        let mut guard = self.append_state.lock();
         let state = &mut *guard;
         for record in encoded
             .iter_mut()
@@ -234,7 +236,7 @@ impl MessageStore {
             .max()
             .unwrap_or(0)
             .max(if prefix_len > 0 { total } else { 0 });
-        if state.needs_leader_term && state.leader_term.is_none() {
+        if state.accepts_appends_only_as_leader && state.leader_term.is_none() {
             return Err(PutError::NotLeader);
         }
         let marks = messages.iter().fold(0, |all, m| all | m.queue.flags());
@@ -245,7 +247,7 @@ impl MessageStore {
         if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
             // This broker was a slave or a follower and now accepts messages itself. All received
             // records must first be in their queues, because the next queue offsets follow them.
-            if self.confirm_offset() < state.tail.position {
+            if self.confirm_offset() < state.tail_cache_writer.next_phy_offset {
                 return Err(PutError::Busy(
                     "replicated messages are not in their queues yet",
                 ));
@@ -254,22 +256,25 @@ impl MessageStore {
         }
         // A blank record may be added before the records. It is at most as long as the largest of
         // them.
-        self.check_capacity(state.tail.position, total + largest + END_FILE_MIN_BLANK)?;
-        if let (Some(frames), Some(term)) = (&self.frames, state.leader_term) {
+        self.check_capacity(
+            state.tail_cache_writer.next_phy_offset,
+            total + largest + END_FILE_MIN_BLANK,
+        )?;
+        if let (Some(frames), Some(term)) = (&self.raft_frame_index, state.leader_term) {
             self.run_frame_append_hook(frames, state, term, total)?;
         }
         // Timestamps should not decrease, because searches by time rely on it. But if the clock was
         // far ahead and is corrected, use the new time, or delayed messages would be delivered much
         // too late.
         let now = self.clock.now_ms();
-        let step_back = state.last_timestamp.saturating_sub(now);
+        let step_back = state.last_store_timestamp.saturating_sub(now);
         let store_timestamp = if (0..=MAX_CLOCK_STEP_BACK_MS).contains(&step_back) {
-            state.last_timestamp
+            state.last_store_timestamp
         } else {
             now
         };
-        state.last_timestamp = store_timestamp;
-        let mut body = std::mem::take(&mut state.frame_buffer);
+        state.last_store_timestamp = store_timestamp;
+        let mut body = std::mem::take(&mut state.raft_frame_buffer);
         if prefix_len > 0 {
             self.roll(state, total);
             body.clear();
@@ -279,7 +284,8 @@ impl MessageStore {
             if prefix_len == 0 {
                 self.roll(state, record.size as u64);
             }
-            let phy_offset = state.tail.position + (prefix_len + body.len()) as u64;
+            let phy_offset =
+                state.tail_cache_writer.next_phy_offset + (prefix_len + body.len()) as u64;
             let queue_offset = if record.in_consume_queue {
                 message.queue.take_offset()
             } else {
@@ -287,7 +293,7 @@ impl MessageStore {
             };
             if prefix_len == 0 {
                 record.write(queue_offset, phy_offset, store_timestamp, |piece| {
-                    self.ring.push(&mut state.tail, piece)
+                    self.tail_cache.push(&mut state.tail_cache_writer, piece)
                 });
             } else {
                 record.write(queue_offset, phy_offset, store_timestamp, |piece| {
@@ -296,7 +302,7 @@ impl MessageStore {
             }
             let size = record.size as u32;
             let mut key_hashes = SmallVec::new();
-            if index && record.indexed {
+            if index && record.needs_key_index {
                 let prefix = message.queue.index_key_prefix_hash();
                 if !message.unique_key.is_empty() {
                     key_hashes.push(record::index_hash(prefix, message.unique_key));
@@ -306,7 +312,7 @@ impl MessageStore {
                     key_hashes.extend(words.map(|k| record::index_hash(prefix, k)));
                 }
             }
-            state.pending.push(DispatchedMessage {
+            state.messages_to_dispatch.push(DispatchedMessage {
                 queue: message.queue.clone(),
                 queue_offset,
                 phy_offset,
@@ -317,7 +323,7 @@ impl MessageStore {
                 },
                 store_timestamp,
                 in_consume_queue: record.in_consume_queue,
-                key_hashes,
+                index_key_hashes: key_hashes,
             });
             if let Some(light) = &record.lmq_dispatch {
                 assign_lmq_offsets(state, light);
@@ -329,7 +335,7 @@ impl MessageStore {
             });
             first.get_or_insert((phy_offset, queue_offset));
         }
-        if let (Some(frames), Some(term)) = (&self.frames, state.leader_term) {
+        if let (Some(frames), Some(term)) = (&self.raft_frame_index, state.leader_term) {
             self.push_frame(frames, state, term, RaftFrameHeader::RECORDS, &body);
         }
         if marks & WATCHED != 0 {
@@ -337,8 +343,8 @@ impl MessageStore {
         }
         body.clear();
         body.shrink_to(MAX_RETAINED_FRAME_BYTES);
-        state.frame_buffer = body;
-        let end_phy_offset = state.tail.position;
+        state.raft_frame_buffer = body;
+        let end_phy_offset = state.tail_cache_writer.next_phy_offset;
         self.appended_offset
             .store(end_phy_offset, Ordering::Release);
         self.debug_check();
@@ -356,17 +362,20 @@ impl MessageStore {
     /// If `size` bytes and a blank record do not fit into the segment, fills the segment and
     /// continues in the next one.
     pub(super) fn roll(&self, state: &mut CommitLogAppendState, size: u64) {
-        let rest = state.segment_end - state.tail.position;
+        let rest = state.segment_end_phy_offset - state.tail_cache_writer.next_phy_offset;
         if size + END_FILE_MIN_BLANK <= rest {
             return;
         }
-        self.ring.push(&mut state.tail, &record::blank(rest));
+        self.tail_cache
+            .push(&mut state.tail_cache_writer, &record::blank(rest));
         const ZEROS: [u8; 4096] = [0; 4096];
-        while state.tail.position < state.segment_end {
-            let n = (state.segment_end - state.tail.position).min(ZEROS.len() as u64) as usize;
-            self.ring.push(&mut state.tail, &ZEROS[..n]);
+        while state.tail_cache_writer.next_phy_offset < state.segment_end_phy_offset {
+            let n = (state.segment_end_phy_offset - state.tail_cache_writer.next_phy_offset)
+                .min(ZEROS.len() as u64) as usize;
+            self.tail_cache
+                .push(&mut state.tail_cache_writer, &ZEROS[..n]);
         }
-        state.segment_end += self.log.segment_size();
+        state.segment_end_phy_offset += self.log.segment_size();
     }
 
     /// Appends raw bytes from a master's log. They can start and end anywhere, even inside a
@@ -377,9 +386,9 @@ impl MessageStore {
     ///
     /// If the store is unwritable or busy, or `position` is not the end of the log.
     pub fn append_raw(&self, position: u64, bytes: &[u8]) -> Result<u64, PutError> {
-        self.check_writable(DiskReservePriority::Essential, || bytes.len())?;
-        let mut state = self.append.lock();
-        let end = state.tail.position;
+        self.check_writable(AppendPriorityOnFullDisk::Essential, || bytes.len())?;
+        let mut state = self.append_state.lock();
+        let end = state.tail_cache_writer.next_phy_offset;
         if position != end {
             return Err(PutError::WrongPosition { position, end });
         }
@@ -392,9 +401,10 @@ impl MessageStore {
             }
             self.reput_from_offset.store(end, Ordering::Release);
         }
-        self.ring.push(&mut state.tail, bytes);
-        let end = state.tail.position;
-        state.segment_end = end - end % self.log.segment_size() + self.log.segment_size();
+        self.tail_cache.push(&mut state.tail_cache_writer, bytes);
+        let end = state.tail_cache_writer.next_phy_offset;
+        state.segment_end_phy_offset =
+            end - end % self.log.segment_size() + self.log.segment_size();
         self.appended_offset.store(end, Ordering::Release);
         self.debug_check();
         Ok(end)
@@ -410,16 +420,16 @@ fn payload_bytes(messages: &[PutMessage<'_>]) -> usize {
 
 /// Gives the last record its offsets in its light queues.
 #[cold]
-fn assign_lmq_offsets(state: &mut CommitLogAppendState, light: &LmqDispatch) {
-    let Some(own) = state.pending.last().cloned() else {
+fn assign_lmq_offsets(state: &mut CommitLogAppendState, light: &RecordLmqDispatchPlan) {
+    let Some(own) = state.messages_to_dispatch.last().cloned() else {
         return;
     };
     for target in &light.queues {
-        state.pending.push(DispatchedMessage {
+        state.messages_to_dispatch.push(DispatchedMessage {
             queue: Arc::clone(&target.queue),
             queue_offset: light.take_offset(&target.queue),
-            in_consume_queue: !light.is_removal,
-            key_hashes: SmallVec::new(),
+            in_consume_queue: !light.is_queue_removal,
+            index_key_hashes: SmallVec::new(),
             ..own.clone()
         });
     }

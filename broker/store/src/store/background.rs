@@ -4,7 +4,7 @@ use super::*;
 
 /// A piece of the background threads' work, see [`MessageStore::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StoreBackgroundStep {
+pub enum StoreBackgroundTaskKind {
     /// Syncs the log if somebody has asked for that.
     RequestedFlush,
     /// Syncs the log, as when its interval is over.
@@ -19,21 +19,21 @@ pub enum StoreBackgroundStep {
 
 impl MessageStore {
     /// Does a piece of background work now, whatever time it is. For a store without
-    /// [`StoreConfig::background_threads`], whose owner chooses the order of this work.
-    pub fn step(&self, step: StoreBackgroundStep) {
+    /// [`StoreConfig::spawns_background_threads`], whose owner chooses the order of this work.
+    pub fn step(&self, step: StoreBackgroundTaskKind) {
         match step {
-            StoreBackgroundStep::RequestedFlush if !self.flush_wanted.take() => {}
-            StoreBackgroundStep::RequestedFlush | StoreBackgroundStep::Flush => {
+            StoreBackgroundTaskKind::RequestedFlush if !self.flush_requested.take() => {}
+            StoreBackgroundTaskKind::RequestedFlush | StoreBackgroundTaskKind::Flush => {
                 self.flush_all_written()
             }
-            StoreBackgroundStep::Dispatch => self.dispatch_round(),
-            StoreBackgroundStep::SyncQueues => {
+            StoreBackgroundTaskKind::Dispatch => self.dispatch_round(),
+            StoreBackgroundTaskKind::SyncQueues => {
                 if let Err(error) = self.save_offsets(true) {
                     self.background_failed(error);
                 }
             }
-            StoreBackgroundStep::Clean => {
-                *self.last_clean.lock() = None;
+            StoreBackgroundTaskKind::Clean => {
+                *self.since_last_cleanup.lock() = None;
                 self.clean_round();
             }
         }
@@ -42,19 +42,19 @@ impl MessageStore {
     /// Syncs the log when enough bytes are waiting, or when `flushCommitLogThoroughInterval` is
     /// over (upstream `FlushRealTimeService`).
     pub(super) fn flush_round(&self) {
-        let wanted = self.flush_wanted.take();
+        let wanted = self.flush_requested.take();
         let waiting = self.written_offset().saturating_sub(self.flushed_offset());
         if !wanted
             && self.config.flush == FlushDiskType::AsyncFlush
             && waiting < u64::from(self.config.flush_least_pages) * 4096
-            && self.last_flush.lock().elapsed() < self.config.flush_thorough_interval
+            && self.since_last_flush.lock().elapsed() < self.config.flush_thorough_interval
         {
             return;
         }
-        *self.last_flush.lock() = Stopwatch::start();
+        *self.since_last_flush.lock() = Stopwatch::start();
         loop {
             let (written, flushed) = (self.written_offset(), self.flushed_offset());
-            if written <= flushed || self.poisoned.load(Ordering::Acquire) {
+            if written <= flushed || self.has_fatal_error.load(Ordering::Acquire) {
                 return;
             }
             self.flush_to_disk();
@@ -62,7 +62,7 @@ impl MessageStore {
             let more = self.written_offset().saturating_sub(self.flushed_offset());
             if more == 0
                 || (self.config.flush == FlushDiskType::AsyncFlush
-                    && more < self.config.write_back_bytes)
+                    && more < self.config.early_flush_threshold_bytes)
             {
                 return;
             }
@@ -73,7 +73,7 @@ impl MessageStore {
     /// the kernel may have lost the data.
     pub(super) fn flush_to_disk(&self) {
         let flushing = self.flush_lock.lock();
-        let timestamp = self.written_timestamp.load(Ordering::Acquire);
+        let timestamp = self.last_written_store_timestamp.load(Ordering::Acquire);
         let target = self.written_offset();
         let mut from = self.flushed_offset();
         while from < target {
@@ -83,7 +83,7 @@ impl MessageStore {
                 continue;
             };
             let inherited = self
-                .previous_process_end
+                .previous_run_end_phy_offset
                 .load(Ordering::Relaxed)
                 .min(segment.end());
             let again = if from < inherited {
@@ -101,9 +101,10 @@ impl MessageStore {
             }
             from = segment.end();
         }
-        self.flushed_timestamp.store(timestamp, Ordering::Release);
+        self.last_flushed_store_timestamp
+            .store(timestamp, Ordering::Release);
         self.flushed_offset.fetch_max(target, Ordering::AcqRel);
-        self.flush_mark.record_sync(target);
+        self.flush_state_file.record_sync(target);
         self.debug_check();
         drop(flushing);
         {
@@ -114,7 +115,10 @@ impl MessageStore {
     }
 
     pub(super) fn dispatch_round(&self) {
-        let frames = self.frames.as_ref().map_or(Ok(()), RaftFrameIndex::save);
+        let frames = self
+            .raft_frame_index
+            .as_ref()
+            .map_or(Ok(()), RaftFramePositionIndex::save);
         // The tables are only a cache, and a full disk is reported elsewhere.
         if let Err(error) = frames
             && !error.is_disk_full()
@@ -122,7 +126,7 @@ impl MessageStore {
             tracing::warn!(%error, "could not save the positions of the Raft entries");
         }
         // Without a new table, the next start only reads more of the journal.
-        let save_table = || recovery::ignore_disk_full(self.queues.light.save_if_due());
+        let save_table = || recovery::ignore_disk_full(self.queues.light_queue_index.save_if_due());
         if let Err(error) = self.save_offsets(false).and_then(|()| save_table()) {
             self.background_failed(error);
         }
@@ -141,7 +145,7 @@ impl MessageStore {
 
     /// Syncs queues and index, if they are not synced up to `position` yet.
     pub(crate) fn sync_queues_up_to(&self, position: u64) -> Result<(), StoreError> {
-        if self.checkpoint.lock().synced_dispatch_offset >= position {
+        if self.checkpoint.lock().dispatch_synced_phy_offset >= position {
             return Ok(());
         }
         self.save_offsets(true)
@@ -153,28 +157,29 @@ impl MessageStore {
         let mut state = self.checkpoint.lock();
         let since_sync = self
             .confirm_offset()
-            .saturating_sub(state.synced_dispatch_offset);
-        let is_time = self.config.background_threads && state.last_sync.elapsed() >= SYNC_INTERVAL;
+            .saturating_sub(state.dispatch_synced_phy_offset);
+        let is_time = self.config.spawns_background_threads
+            && state.since_last_sync.elapsed() >= SYNC_INTERVAL;
         let due = last || is_time || since_sync >= OFFSETS_BYTES;
         let ends = due.then(|| (self.confirm_offset(), self.queues.ends()));
         let (dispatched, last_phy, timestamp) = {
             let writer = self.writer.lock();
-            self.queues.light.cover(self.confirm_offset());
+            self.queues.light_queue_index.cover(self.confirm_offset());
             (
                 self.confirm_offset(),
-                writer.last_record_offset,
-                self.written_timestamp.load(Ordering::Acquire),
+                writer.last_record_phy_offset,
+                self.last_written_store_timestamp.load(Ordering::Acquire),
             )
         };
         // While we held the lock, other threads left their records for us to write.
         self.drive();
-        self.queues.write_dirty(self.ring.min_offset())?;
+        self.queues.write_dirty(self.tail_cache.min_offset())?;
         if let Some(index) = &self.index {
             index.write()?;
         }
-        let changed = dispatched != state.offsets.dispatched
-            || state.offsets.queue_count != self.queues.count_on_disk() as u64;
-        let behind = dispatched.saturating_sub(state.synced_dispatch_offset);
+        let changed = dispatched != state.recovery_checkpoint.dispatched_phy_offset
+            || state.recovery_checkpoint.queue_count != self.queues.count_on_disk() as u64;
+        let behind = dispatched.saturating_sub(state.dispatch_synced_phy_offset);
         let ends = ends.filter(|_| last || behind > 0);
         let sync = ends.is_some();
         if !changed && !sync {
@@ -183,21 +188,21 @@ impl MessageStore {
         let mut reached = None;
         if let Some((table_end, ends)) = ends {
             let index_files = self.index.as_ref().map(IndexService::names);
-            reached = Some(queue_table::QueueAndIndexManifest {
+            reached = Some(queue_table::ConsumeQueueAndIndexManifest {
                 queues: self.queues.durable_ranges(&ends),
-                index_files: index_files.unwrap_or_default(),
+                index_file_names: index_files.unwrap_or_default(),
             });
             self.queues.sync()?;
             if let Some(index) = &self.index {
                 index.sync()?;
             }
-            state.last_sync = Stopwatch::start();
-            state.synced_dispatch_offset = dispatched;
-            state.offsets.queue_table_end = table_end;
+            state.since_last_sync = Stopwatch::start();
+            state.dispatch_synced_phy_offset = dispatched;
+            state.recovery_checkpoint.queue_manifest_end_phy_offset = table_end;
         }
         let flushed = self.flushed_offset();
-        let checkpoint = &mut state.offsets.checkpoint;
-        let flushed_timestamp = self.flushed_timestamp.load(Ordering::Acquire);
+        let checkpoint = &mut state.recovery_checkpoint.checkpoint;
+        let flushed_timestamp = self.last_flushed_store_timestamp.load(Ordering::Acquire);
         checkpoint.physic_msg_timestamp = checkpoint.physic_msg_timestamp.max(flushed_timestamp);
         if sync {
             checkpoint.logics_msg_timestamp = checkpoint.logics_msg_timestamp.max(timestamp);
@@ -210,14 +215,14 @@ impl MessageStore {
                 .max(timestamp + crate::recovery::checkpoint::SAFETY_MS);
         }
         checkpoint.confirm_phy_offset = 0;
-        state.offsets.dispatched = dispatched;
+        state.recovery_checkpoint.dispatched_phy_offset = dispatched;
         // Recovery starts to read here. On a slave, `flushed` may lie inside a record.
-        if state.synced_dispatch_offset <= flushed {
-            state.offsets.dispatch_synced = state.synced_dispatch_offset;
+        if state.dispatch_synced_phy_offset <= flushed {
+            state.recovery_checkpoint.dispatch_synced_phy_offset = state.dispatch_synced_phy_offset;
         }
-        state.offsets.last_record_offset = last_phy;
-        state.offsets.queue_count = self.queues.count_on_disk() as u64;
-        state.offsets.last_indexed_offset = self
+        state.recovery_checkpoint.last_record_phy_offset = last_phy;
+        state.recovery_checkpoint.queue_count = self.queues.count_on_disk() as u64;
+        state.recovery_checkpoint.last_indexed_phy_offset = self
             .index
             .as_ref()
             .and_then(IndexService::last_phy)
@@ -225,7 +230,7 @@ impl MessageStore {
         let path = self.config.root.join("checkpoint");
         state
             .files
-            .write(&state.offsets)
+            .write(&state.recovery_checkpoint)
             .map_err(|e| StoreError::io("write", &path, e))?;
         if let Some(reached) = reached {
             let table = self.config.root.join(QUEUE_TABLE);
@@ -243,7 +248,7 @@ impl MessageStore {
     /// itself.
     pub(super) fn prepare_round(&self) {
         loop {
-            let resetting = self.reset_lock.lock();
+            let resetting = self.commit_log_reset_lock.lock();
             let written = self.written_offset();
             let prepared = self.preallocated_offset.load(Ordering::Relaxed);
             let from = match self.config.flush {
@@ -299,11 +304,11 @@ impl MessageStore {
         let zeros = vec![0; PIECE as usize];
         let mut at = from;
         while at < to {
-            let _zeroing = self.zeroing_lock.lock();
-            self.zeroing_from.store(at, Ordering::Relaxed);
+            let _zeroing = self.zero_fill_lock.lock();
+            self.zero_fill_start_phy_offset.store(at, Ordering::Relaxed);
             fence(Ordering::SeqCst);
             let end = to.min(at + PIECE);
-            let free = self.writing_until.load(Ordering::Relaxed) <= at;
+            let free = self.ongoing_write_end_phy_offset.load(Ordering::Relaxed) <= at;
             let result = if free {
                 crate::fs::disk::write_all_at(
                     &*self.disk,
@@ -314,7 +319,8 @@ impl MessageStore {
             } else {
                 Err(io::ErrorKind::Other.into())
             };
-            self.zeroing_from.store(u64::MAX, Ordering::Release);
+            self.zero_fill_start_phy_offset
+                .store(u64::MAX, Ordering::Release);
             if result.is_err() {
                 return false;
             }
@@ -329,19 +335,22 @@ impl MessageStore {
     }
 
     pub(super) fn clean_round(&self) {
-        if self.write_awaits_space.swap(false, Ordering::AcqRel) {
-            // Retry the write that found no space. If it fails again, it sets `write_awaits_space`
-            // again.
+        if self
+            .is_write_waiting_for_disk_space
+            .swap(false, Ordering::AcqRel)
+        {
+            // Retry the write that found no space. If it fails again, it sets
+            // `is_write_waiting_for_disk_space` again.
             self.drive();
         }
         self.check_disk();
         let due = self
-            .last_clean
+            .since_last_cleanup
             .lock()
             .is_none_or(|last| last.elapsed() >= self.config.clean_resource_interval);
-        if due || self.delete_now.load(Ordering::Acquire) {
+        if due || self.is_manual_cleanup_requested.load(Ordering::Acquire) {
             self.retention_round();
-            *self.last_clean.lock() = Some(Stopwatch::start());
+            *self.since_last_cleanup.lock() = Some(Stopwatch::start());
         }
     }
 }
@@ -359,7 +368,7 @@ mod tests {
         let mut config = StoreConfig::new(dir.path());
         config.segment_size = SIZE;
         config.consume_queue_file_size = 20 * 100;
-        config.background_threads = false;
+        config.spawns_background_threads = false;
         let store = MessageStore::open(config, Arc::new(SystemClock)).unwrap();
         std::thread::scope(|scope| {
             let resets = scope.spawn(|| {

@@ -20,19 +20,19 @@ const MAX_GAP: u64 = 4 << 10;
 
 /// Limits the number of concurrent reads from disk, and keeps a buffer for each.
 pub(crate) struct ColdReadBufferPool {
-    free: Mutex<Vec<CoalescedCommitLogRead>>,
-    returned: Condvar,
+    free_buffers: Mutex<Vec<ColdReadBuffer>>,
+    buffer_returned: Condvar,
 }
 
 impl Default for ColdReadBufferPool {
     fn default() -> Self {
         Self {
-            free: Mutex::new(
+            free_buffers: Mutex::new(
                 (0..COLD_READERS)
-                    .map(|_| CoalescedCommitLogRead::default())
+                    .map(|_| ColdReadBuffer::default())
                     .collect(),
             ),
-            returned: Condvar::new(),
+            buffer_returned: Condvar::new(),
         }
     }
 }
@@ -40,12 +40,12 @@ impl Default for ColdReadBufferPool {
 impl ColdReadBufferPool {
     /// Waits until one of the readers is free.
     pub(crate) fn acquire(&self) -> ColdReadBufferGuard<'_> {
-        let mut free = self.free.lock();
+        let mut free = self.free_buffers.lock();
         loop {
             if let Some(buffer) = free.pop() {
                 return ColdReadBufferGuard { pool: self, buffer };
             }
-            self.returned.wait(&mut free);
+            self.buffer_returned.wait(&mut free);
         }
     }
 }
@@ -53,19 +53,19 @@ impl ColdReadBufferPool {
 /// One of the [`ColdReadBufferPool`]. It becomes free again when it is dropped.
 pub(crate) struct ColdReadBufferGuard<'a> {
     pool: &'a ColdReadBufferPool,
-    buffer: CoalescedCommitLogRead,
+    buffer: ColdReadBuffer,
 }
 
 impl Deref for ColdReadBufferGuard<'_> {
-    type Target = CoalescedCommitLogRead;
+    type Target = ColdReadBuffer;
 
-    fn deref(&self) -> &CoalescedCommitLogRead {
+    fn deref(&self) -> &ColdReadBuffer {
         &self.buffer
     }
 }
 
 impl DerefMut for ColdReadBufferGuard<'_> {
-    fn deref_mut(&mut self) -> &mut CoalescedCommitLogRead {
+    fn deref_mut(&mut self) -> &mut ColdReadBuffer {
         &mut self.buffer
     }
 }
@@ -77,20 +77,20 @@ impl Drop for ColdReadBufferGuard<'_> {
         run.valid_len = 0;
         run.bytes.truncate(MAX_READ_BYTES as usize);
         run.bytes.shrink_to(MAX_READ_BYTES as usize);
-        self.pool.free.lock().push(run);
-        self.pool.returned.notify_one();
+        self.pool.free_buffers.lock().push(run);
+        self.pool.buffer_returned.notify_one();
     }
 }
 
 /// A part of the log that was read with one call.
 #[derive(Default)]
-pub(crate) struct CoalescedCommitLogRead {
+pub(crate) struct ColdReadBuffer {
     bytes: Vec<u8>,
     phy_offset: u64,
     valid_len: usize,
 }
 
-impl CoalescedCommitLogRead {
+impl ColdReadBuffer {
     /// Returns the bytes where the record of a unit should be; `None` if the log lacks them. If
     /// the file must be read, everything up to `reach` is read too.
     pub(crate) fn record(
@@ -108,7 +108,7 @@ impl CoalescedCommitLogRead {
             if self.read(log, position, len.max(size)).is_err() {
                 // The part of the disk that cannot be read may lie behind this record.
                 self.read(log, position, size)
-                    .map_err(|error| log.read_errors.of_log(position, error))?;
+                    .map_err(|error| log.read_error_logger.of_log(position, error))?;
             }
         }
         let start = (position - self.phy_offset) as usize;

@@ -1,7 +1,7 @@
 //! Finds the records that a compacted topic must keep although their part of the log will be
 //! deleted: those that are still the newest of their key.
 //!
-//! The caller appends them again ([`MessageStore::append_copies`]). While a [`CompactionScan`]
+//! The caller appends them again ([`MessageStore::append_copies`]). While a [`TopicCompactionScan`]
 //! exists, each append to its queue marks the keys that it replaces, under the same lock that gives
 //! records their order. So a copy never comes after a newer record of its key.
 
@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 use crate::commit_log::record::StoredRecord;
 use crate::consume_queue::{ConsumeQueue, CqUnit};
 use crate::error::{NotWritableReason, PutError, StoreError};
-use crate::put::{AppendResult, DiskReservePriority, PutMessage};
+use crate::put::{AppendPriorityOnFullDisk, AppendResult, PutMessage};
 use crate::store::MessageStore;
 
 /// Most keys that are remembered at once, in about 9 MB: as many as a hash table of 2^18 entries
@@ -31,7 +31,7 @@ type CompactionKeyHash = [u64; 2];
 
 /// The newest record of a key within the part of a queue that was looked at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NewestRecordOfKey {
+pub struct CompactionKeyNewestRecord {
     key: CompactionKeyHash,
     /// Byte position of the record in the commit log.
     pub phy_offset: u64,
@@ -44,7 +44,7 @@ struct CompactionRecordLocation {
     phy_offset: u64,
     size: u32,
     /// A newer record was appended. It may not be visible yet.
-    is_replaced: bool,
+    is_superseded: bool,
 }
 
 /// The newest record of each key. Deleted keys are not in it.
@@ -77,17 +77,17 @@ impl CompactionOffsetMap {
     fn replace(&mut self, key: &str) {
         let hash = self.hash(key);
         if let Some(place) = self.locations.get_mut(&hash) {
-            place.is_replaced = true;
+            place.is_superseded = true;
         }
     }
 
     /// The records without a newer one, in the order of the log.
-    fn to_copy(&self) -> Vec<NewestRecordOfKey> {
-        let mut all: Vec<NewestRecordOfKey> = self
+    fn to_copy(&self) -> Vec<CompactionKeyNewestRecord> {
+        let mut all: Vec<CompactionKeyNewestRecord> = self
             .locations
             .iter()
-            .filter(|(_, place)| !place.is_replaced)
-            .map(|(&key, place)| NewestRecordOfKey {
+            .filter(|(_, place)| !place.is_superseded)
+            .map(|(&key, place)| CompactionKeyNewestRecord {
                 key,
                 phy_offset: place.phy_offset,
                 size: place.size,
@@ -101,25 +101,25 @@ impl CompactionOffsetMap {
 /// The queue whose appends are watched, with the keys that matter.
 pub(crate) struct QueueUnderCompaction {
     queue: Arc<ConsumeQueue>,
-    newest: CompactionOffsetMap,
+    newest_record_by_key: CompactionOffsetMap,
 }
 
 /// The newest record of each key in one part of a queue, without those that have a newer one behind
 /// that part.
-pub struct CompactionScan<'a> {
+pub struct TopicCompactionScan<'a> {
     store: &'a MessageStore,
     queue: &'a Arc<ConsumeQueue>,
     /// Where the next part begins, if this one is not the last.
-    next_part_offset: Option<i64>,
+    next_part_start_queue_offset: Option<i64>,
     /// Records from this offset on have not been looked at.
-    next_offset: i64,
+    first_unscanned_queue_offset: i64,
 }
 
 impl MessageStore {
     /// Lists the newest record of each key that begins below `below`, from the queue offset `from`
     /// on. If there are too many keys, the list covers only a part
-    /// ([`CompactionScan::next_part_offset`]). Only one list can exist at a time. Reads the log,
-    /// and returns an error if `stopped` is set meanwhile.
+    /// ([`TopicCompactionScan::next_part_offset`]). Only one list can exist at a time. Reads the
+    /// log, and returns an error if `stopped` is set meanwhile.
     ///
     /// # Errors
     ///
@@ -130,7 +130,7 @@ impl MessageStore {
         from: i64,
         below: u64,
         stopped: &AtomicBool,
-    ) -> Result<CompactionScan<'a>, StoreError> {
+    ) -> Result<TopicCompactionScan<'a>, StoreError> {
         self.newest_of(queue, (from, below), MAX_KEYS, stopped)
     }
 
@@ -140,7 +140,7 @@ impl MessageStore {
         (from, below): (i64, u64),
         limit: usize,
         stopped: &AtomicBool,
-    ) -> Result<CompactionScan<'a>, StoreError> {
+    ) -> Result<TopicCompactionScan<'a>, StoreError> {
         let mut newest = CompactionOffsetMap::default();
         let mut next_part_offset = None;
         let next_offset = self.read_keys(queue, from, stopped, |offset, unit, entry| {
@@ -158,7 +158,7 @@ impl MessageStore {
             let place = CompactionRecordLocation {
                 phy_offset: unit.phy_offset.unsigned_abs(),
                 size: unit.size.unsigned_abs(),
-                is_replaced: false,
+                is_superseded: false,
             };
             let has_space = newest.add(key, place, limit);
             if !has_space {
@@ -166,17 +166,17 @@ impl MessageStore {
             }
             has_space
         })?;
-        let _order = self.append.lock();
-        *self.compaction_watch.lock() = Some(QueueUnderCompaction {
+        let _order = self.append_state.lock();
+        *self.queue_under_compaction.lock() = Some(QueueUnderCompaction {
             queue: Arc::clone(queue),
-            newest,
+            newest_record_by_key: newest,
         });
         queue.watch(true);
-        Ok(CompactionScan {
+        Ok(TopicCompactionScan {
             store: self,
             queue,
-            next_part_offset,
-            next_offset,
+            next_part_start_queue_offset: next_part_offset,
+            first_unscanned_queue_offset: next_offset,
         })
     }
 
@@ -258,10 +258,10 @@ impl MessageStore {
     /// As [`MessageStore::append`]; also [`PutError::Busy`] if a copy is outdated.
     pub fn append_copies(
         &self,
-        copies: &[(NewestRecordOfKey, PutMessage<'_>)],
+        copies: &[(CompactionKeyNewestRecord, PutMessage<'_>)],
     ) -> Result<AppendResult, PutError> {
         let messages: Vec<PutMessage<'_>> = copies.iter().map(|(_, message)| *message).collect();
-        self.check_writable(DiskReservePriority::Essential, || {
+        self.check_writable(AppendPriorityOnFullDisk::Essential, || {
             copies.iter().map(|(record, _)| record.size as usize).sum()
         })?;
         let mut encoded = SmallVec::new();
@@ -276,31 +276,31 @@ impl MessageStore {
         })
     }
 
-    fn is_newest(&self, record: &NewestRecordOfKey) -> bool {
-        let watched = self.compaction_watch.lock();
+    fn is_newest(&self, record: &CompactionKeyNewestRecord) -> bool {
+        let watched = self.queue_under_compaction.lock();
         let place = watched
             .as_ref()
-            .and_then(|watched| watched.newest.locations.get(&record.key));
-        place.is_some_and(|place| place.phy_offset == record.phy_offset && !place.is_replaced)
+            .and_then(|watched| watched.newest_record_by_key.locations.get(&record.key));
+        place.is_some_and(|place| place.phy_offset == record.phy_offset && !place.is_superseded)
     }
 
     /// Notes which keys these messages replace. Called under the append lock.
     #[cold]
     pub(crate) fn mark_replaced(&self, messages: &[PutMessage<'_>]) {
-        if let Some(watched) = &mut *self.compaction_watch.lock() {
+        if let Some(watched) = &mut *self.queue_under_compaction.lock() {
             for message in messages {
                 if Arc::ptr_eq(message.queue, &watched.queue) {
-                    watched.newest.replace(message.keys);
+                    watched.newest_record_by_key.replace(message.keys);
                 }
             }
         }
     }
 }
 
-impl CompactionScan<'_> {
+impl TopicCompactionScan<'_> {
     /// The offset with which the next list of this queue begins; `None` if this one is the last.
     pub fn next_part_offset(&self) -> Option<i64> {
-        self.next_part_offset
+        self.next_part_start_queue_offset
     }
 
     /// Reads the records that are visible now, and removes the keys that they replace. Returns how
@@ -314,17 +314,20 @@ impl CompactionScan<'_> {
         let mut left = self.change(|newest| newest.locations.len());
         // Later records are marked when they are appended.
         let end = self.queue.max_offset();
-        while left > 0 && self.next_offset < end {
+        while left > 0 && self.first_unscanned_queue_offset < end {
             replaced.clear();
-            self.next_offset =
-                self.store
-                    .read_keys(self.queue, self.next_offset, stopped, |_, _, entry| {
-                        let is_first_of_next = replaced.len() == UNITS;
-                        if !is_first_of_next {
-                            replaced.push(entry.map(|(key, _)| key.to_owned()));
-                        }
-                        !is_first_of_next
-                    })?;
+            self.first_unscanned_queue_offset = self.store.read_keys(
+                self.queue,
+                self.first_unscanned_queue_offset,
+                stopped,
+                |_, _, entry| {
+                    let is_first_of_next = replaced.len() == UNITS;
+                    if !is_first_of_next {
+                        replaced.push(entry.map(|(key, _)| key.to_owned()));
+                    }
+                    !is_first_of_next
+                },
+            )?;
             left = self.change(|newest| {
                 for key in replaced.iter().flatten() {
                     newest.remove(key);
@@ -336,17 +339,17 @@ impl CompactionScan<'_> {
     }
 
     /// The records that must be copied: no newer one was appended for their keys.
-    pub fn to_copy(&self) -> Vec<NewestRecordOfKey> {
+    pub fn to_copy(&self) -> Vec<CompactionKeyNewestRecord> {
         self.change(|newest| newest.to_copy())
     }
 
     /// Whether no newer record was appended for its key.
-    pub fn is_newest(&self, record: &NewestRecordOfKey) -> bool {
+    pub fn is_newest(&self, record: &CompactionKeyNewestRecord) -> bool {
         self.store.is_newest(record)
     }
 
     /// Forgets a record that cannot be read any more.
-    pub fn discard(&self, record: &NewestRecordOfKey) {
+    pub fn discard(&self, record: &CompactionKeyNewestRecord) {
         self.change(|newest| newest.locations.remove(&record.key));
     }
 
@@ -362,18 +365,18 @@ impl CompactionScan<'_> {
     }
 
     fn change<T: Default>(&self, change: impl FnOnce(&mut CompactionOffsetMap) -> T) -> T {
-        let mut watched = self.store.compaction_watch.lock();
+        let mut watched = self.store.queue_under_compaction.lock();
         watched
             .as_mut()
-            .map(|watched| change(&mut watched.newest))
+            .map(|watched| change(&mut watched.newest_record_by_key))
             .unwrap_or_default()
     }
 }
 
-impl Drop for CompactionScan<'_> {
+impl Drop for TopicCompactionScan<'_> {
     fn drop(&mut self) {
         self.queue.watch(false);
-        *self.store.compaction_watch.lock() = None;
+        *self.store.queue_under_compaction.lock() = None;
     }
 }
 

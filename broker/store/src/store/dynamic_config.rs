@@ -12,7 +12,7 @@ use crate::store::MessageStore;
 pub(crate) struct DynamicStoreConfig {
     file_reserved_hours: AtomicU64,
     /// One bit for each hour of the day.
-    delete_when: AtomicU32,
+    delete_when_hour_mask: AtomicU32,
     disk_max_used_space_ratio: AtomicU8,
     disk_space_clean_forcibly_ratio: AtomicU8,
     disk_space_warning_level_ratio: AtomicU8,
@@ -39,7 +39,7 @@ impl DynamicStoreConfig {
             .fold(0, |bits, hour| bits | 1 << hour);
         self.file_reserved_hours
             .store(config.file_reserved_hours, Relaxed);
-        self.delete_when.store(hours, Relaxed);
+        self.delete_when_hour_mask.store(hours, Relaxed);
         self.disk_max_used_space_ratio
             .store(config.disk_max_used_space_ratio, Relaxed);
         self.disk_space_clean_forcibly_ratio
@@ -66,7 +66,7 @@ impl DynamicStoreConfig {
     }
 
     pub(crate) fn deletes_at(&self, hour: u8) -> bool {
-        hour < 24 && self.delete_when.load(Relaxed) & (1 << hour) != 0
+        hour < 24 && self.delete_when_hour_mask.load(Relaxed) & (1 << hour) != 0
     }
 
     /// Disk usage in per cent above which expired files are deleted at any hour.

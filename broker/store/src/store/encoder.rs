@@ -6,24 +6,24 @@ use crate::commit_log::record::{
     BORN_HOST_V6, MAGIC_V1, MAGIC_V2, MAX_HEAD, MAX_TOPIC, MAX_TOPIC_V1, PHY_OFFSET_AT,
     QUEUE_OFFSET_AT, STORE_HOST_V6, SYS_FLAG_AT, enters_queue, is_indexed, store_time_at,
 };
-use crate::consume_queue::lmq_dispatch::LmqDispatch;
+use crate::consume_queue::lmq_dispatch::RecordLmqDispatchPlan;
 use crate::error::PutError;
 
 /// An encoded record. Only its offsets and its store timestamp are still missing, as they are known
 /// only under the append lock.
 pub(crate) struct EncodedRecord<'a> {
-    head: [u8; MAX_HEAD],
-    head_len: usize,
+    header: [u8; MAX_HEAD],
+    header_len: usize,
     body: &'a [u8],
     topic: &'a [u8],
     is_magic_v2: bool,
     properties: &'a [u8],
     /// If the record is also in light queues: they, and the properties that replace those above.
-    pub(crate) lmq_dispatch: Option<Box<LmqDispatch>>,
+    pub(crate) lmq_dispatch: Option<Box<RecordLmqDispatchPlan>>,
     store_timestamp_pos: usize,
     pub(crate) size: usize,
     pub(crate) in_consume_queue: bool,
-    pub(crate) indexed: bool,
+    pub(crate) needs_key_index: bool,
 }
 
 pub(crate) struct CommitLogRecordFields<'a> {
@@ -105,8 +105,8 @@ impl<'a> EncodedRecord<'a> {
         head.put(&(fields.body.len() as i32).to_be_bytes());
         debug_assert_eq!(head.len, head_len);
         Self {
-            head: head.bytes,
-            head_len,
+            header: head.bytes,
+            header_len: head_len,
             body: fields.body,
             topic,
             is_magic_v2,
@@ -115,7 +115,7 @@ impl<'a> EncodedRecord<'a> {
             store_timestamp_pos: store_time_at(sys_flag),
             size,
             in_consume_queue: enters_queue(sys_flag),
-            indexed: is_indexed(sys_flag),
+            needs_key_index: is_indexed(sys_flag),
         }
     }
 
@@ -124,8 +124,8 @@ impl<'a> EncodedRecord<'a> {
         if let Some(light) = &mut self.lmq_dispatch {
             light.assign_offsets()?;
             let topic = 1 + usize::from(self.is_magic_v2) + self.topic.len();
-            self.size = self.head_len + self.body.len() + topic + 2 + light.properties.len();
-            self.head[..4].copy_from_slice(&(self.size as i32).to_be_bytes());
+            self.size = self.header_len + self.body.len() + topic + 2 + light.properties.len();
+            self.header[..4].copy_from_slice(&(self.size as i32).to_be_bytes());
         }
         Ok(())
     }
@@ -138,11 +138,11 @@ impl<'a> EncodedRecord<'a> {
         store_timestamp: i64,
         mut put: impl FnMut(&[u8]),
     ) {
-        self.head[QUEUE_OFFSET_AT..PHY_OFFSET_AT].copy_from_slice(&queue_offset.to_be_bytes());
-        self.head[PHY_OFFSET_AT..SYS_FLAG_AT].copy_from_slice(&phy_offset.to_be_bytes());
-        self.head[self.store_timestamp_pos..self.store_timestamp_pos + 8]
+        self.header[QUEUE_OFFSET_AT..PHY_OFFSET_AT].copy_from_slice(&queue_offset.to_be_bytes());
+        self.header[PHY_OFFSET_AT..SYS_FLAG_AT].copy_from_slice(&phy_offset.to_be_bytes());
+        self.header[self.store_timestamp_pos..self.store_timestamp_pos + 8]
             .copy_from_slice(&store_timestamp.to_be_bytes());
-        put(&self.head[..self.head_len]);
+        put(&self.header[..self.header_len]);
         put(self.body);
         let mut topic = [0u8; 2 + MAX_TOPIC + 2];
         let prefix = if self.is_magic_v2 {

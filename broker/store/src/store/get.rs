@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use crate::commit_log::record;
 use crate::consume_queue::{CqUnit, UNIT};
 use crate::put::DispatchedMessage;
-use crate::store::cold_read::CoalescedCommitLogRead;
+use crate::store::cold_read::ColdReadBuffer;
 use crate::store::dynamic_config::DynamicStoreConfig;
 use crate::store::{MessageStore, cold_read};
 
@@ -86,9 +86,9 @@ pub struct GetMessageResult {
     /// Offset after the newest message of the queue.
     pub max_offset: i64,
     /// Number of records that were appended to the output, and their bytes.
-    pub count: u32,
+    pub message_count: u32,
     /// Total length of the returned records.
-    pub bytes: usize,
+    pub total_bytes: usize,
     /// The consumer is so far behind that a slave should serve it.
     pub suggest_pulling_from_slave: bool,
 }
@@ -167,7 +167,7 @@ impl MessageStore {
         out: &mut BytesMut,
     ) -> GetMessageResult {
         runtime::blocking::debug_assert_may_block();
-        let mut reader = self.cold_readers.acquire();
+        let mut reader = self.cold_read_buffers.acquire();
         let outcome = self.get(request, out, Some(&mut reader), &mut Vec::new());
         drop(reader);
         let result = match outcome {
@@ -189,13 +189,16 @@ impl MessageStore {
         let (from, size) = (arrival.phy_offset, arrival.size as usize);
         let mut wanted = None;
         let mut parts = Vec::new();
-        let found = self.ring.cursor().read(from, from + size as u64, |piece| {
-            if piece.len() == size {
-                wanted = Some(filter.matches_record(piece));
-            } else {
-                parts.extend_from_slice(piece);
-            }
-        });
+        let found = self
+            .tail_cache
+            .cursor()
+            .read(from, from + size as u64, |piece| {
+                if piece.len() == size {
+                    wanted = Some(filter.matches_record(piece));
+                } else {
+                    parts.extend_from_slice(piece);
+                }
+            });
         !found || wanted.unwrap_or_else(|| filter.matches_record(&parts))
     }
 
@@ -203,8 +206,8 @@ impl MessageStore {
         if result.status == GetMessageStatus::Found {
             self.counters.get_found.fetch_add(1, Ordering::Relaxed);
             self.counters
-                .get_messages
-                .fetch_add(u64::from(result.count), Ordering::Relaxed);
+                .get_transferred_messages
+                .fetch_add(u64::from(result.message_count), Ordering::Relaxed);
         } else {
             self.counters.get_miss.fetch_add(1, Ordering::Relaxed);
         }
@@ -215,7 +218,7 @@ impl MessageStore {
         &self,
         request: &GetMessageRequest<'_>,
         out: &mut BytesMut,
-        mut cold: Option<&mut CoalescedCommitLogRead>,
+        mut cold: Option<&mut ColdReadBuffer>,
         units: &mut Vec<CqUnit>,
     ) -> NonBlockingGetOutcome {
         use GetMessageStatus::*;
@@ -229,7 +232,7 @@ impl MessageStore {
             ));
         }
         let corrected = |to: i64| {
-            if self.config.correct_offsets {
+            if self.config.corrects_out_of_range_offsets {
                 to
             } else {
                 offset
@@ -270,7 +273,7 @@ impl MessageStore {
 
         let log_end = self.confirm_offset();
         let in_memory =
-            (self.memory_bytes as f64 * self.dynamic_config.in_memory_ratio() / 100.0) as u64;
+            (self.usable_ram_bytes as f64 * self.dynamic_config.in_memory_ratio() / 100.0) as u64;
         let is_on_disk = |phy: u64| log_end.saturating_sub(phy) > in_memory;
         let limits = GetMessageTransferLimits::new(&self.dynamic_config, request);
         let by_properties = matches!(request.filter, MessageFilter::Properties(_));
@@ -294,10 +297,10 @@ impl MessageStore {
         let begin = out.len();
         // Without a filter no more units are looked at than may be served.
         let step = match request.filter {
-            MessageFilter::All => limits.count.clamp(1, STEP as u32) as usize,
+            MessageFilter::All => limits.requested_max_count.clamp(1, STEP as u32) as usize,
             _ => STEP,
         };
-        let mut cursor = self.ring.cursor();
+        let mut cursor = self.tail_cache.cursor();
         let mut result = GetMessageResult::without(NoMatchedMessage, offset, min, max);
         let mut next = offset;
         let mut scanned = 0;
@@ -307,12 +310,12 @@ impl MessageStore {
         'scan: while scanned < max_units && next < max {
             units.clear();
             let want = step.min(max_units - scanned).min((max - next) as usize);
-            let light = &self.queues.light;
+            let light = &self.queues.light_queue_index;
             if !(queue.units_in_memory(next, want, units)
-                || queue.is_light && light.units_in_memory(request.topic, next, want, units))
+                || queue.is_light_queue && light.units_in_memory(request.topic, next, want, units))
             {
                 if cold.is_none() {
-                    if result.count == 0 {
+                    if result.message_count == 0 {
                         return NonBlockingGetOutcome::Cold;
                     }
                     break;
@@ -323,7 +326,7 @@ impl MessageStore {
                     break;
                 }
                 if units.is_empty() {
-                    if result.count == 0 {
+                    if result.message_count == 0 {
                         result.status = OffsetFoundNull;
                         next = self.queues.next_file_offset(&queue, next).min(max);
                     }
@@ -365,7 +368,7 @@ impl MessageStore {
                             .then(|| request.filter.matches_record(piece))
                     };
                     let mut wanted = None;
-                    let in_ring = phy >= self.ring.min_offset()
+                    let in_ring = phy >= self.tail_cache.min_offset()
                         && cursor.read(phy, end, |piece| {
                             wanted = wants(piece);
                             if wanted != Some(false) {
@@ -375,7 +378,7 @@ impl MessageStore {
                     let found = in_ring || {
                         out.truncate(start);
                         let Some(run) = &mut cold else {
-                            if result.count == 0 {
+                            if result.message_count == 0 {
                                 return NonBlockingGetOutcome::Cold;
                             }
                             break 'scan;
@@ -389,7 +392,7 @@ impl MessageStore {
                         let reach =
                             || cold_read::coalesced_end(&units[at..], by_unit, count, bytes);
                         let Ok(record) = run.record(&self.log, *unit, reach) else {
-                            if result.count == 0 {
+                            if result.message_count == 0 {
                                 result.status = ServiceNotAvailable;
                             }
                             break 'scan;
@@ -408,7 +411,7 @@ impl MessageStore {
                         })
                     };
                     if !found {
-                        if result.count == 0 {
+                        if result.message_count == 0 {
                             result.status = MessageWasRemoving;
                         }
                         if phy < self.log.min_offset() || self.log.is_lost(phy) {
@@ -418,8 +421,8 @@ impl MessageStore {
                     } else if wanted.unwrap_or_else(|| request.filter.matches_record(&out[start..]))
                     {
                         result.status = Found;
-                        result.count += 1;
-                        result.bytes += size;
+                        result.message_count += 1;
+                        result.total_bytes += size;
                         first_phy = first_phy.min(phy);
                         last_phy = last_phy.max(end);
                     } else {
@@ -460,38 +463,42 @@ impl MessageStore {
 }
 
 struct GetMessageTransferLimits {
-    count: u32,
-    bytes: usize,
-    in_memory: (usize, u32),
-    on_disk: (usize, u32),
+    requested_max_count: u32,
+    requested_max_bytes: usize,
+    max_bytes_and_count_in_memory: (usize, u32),
+    max_bytes_and_count_on_disk: (usize, u32),
 }
 
 impl GetMessageTransferLimits {
     fn new(live: &DynamicStoreConfig, request: &GetMessageRequest<'_>) -> Self {
         Self {
-            count: request.max_count,
-            bytes: request.max_bytes,
-            in_memory: live.transfer_in_memory(),
-            on_disk: live.transfer_on_disk(),
+            requested_max_count: request.max_count,
+            requested_max_bytes: request.max_bytes,
+            max_bytes_and_count_in_memory: live.transfer_in_memory(),
+            max_bytes_and_count_on_disk: live.transfer_on_disk(),
         }
     }
 
     /// Whether the next record exceeds a limit. The first record is always returned.
     fn reached(&self, result: &GetMessageResult, size: usize, on_disk: bool) -> bool {
         let (count, bytes) = self.remaining(result, on_disk);
-        result.count > 0 && (count == 0 || size > bytes)
+        result.message_count > 0 && (count == 0 || size > bytes)
     }
 
     /// Records and bytes that may still follow.
     fn remaining(&self, result: &GetMessageResult, on_disk: bool) -> (u32, usize) {
         let (bytes, count) = if on_disk {
-            self.on_disk
+            self.max_bytes_and_count_on_disk
         } else {
-            self.in_memory
+            self.max_bytes_and_count_in_memory
         };
         (
-            self.count.min(count).saturating_sub(result.count),
-            self.bytes.min(bytes).saturating_sub(result.bytes),
+            self.requested_max_count
+                .min(count)
+                .saturating_sub(result.message_count),
+            self.requested_max_bytes
+                .min(bytes)
+                .saturating_sub(result.total_bytes),
         )
     }
 }
@@ -508,8 +515,8 @@ impl GetMessageResult {
             next_begin_offset,
             min_offset,
             max_offset,
-            count: 0,
-            bytes: 0,
+            message_count: 0,
+            total_bytes: 0,
             suggest_pulling_from_slave: false,
         }
     }

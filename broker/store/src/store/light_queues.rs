@@ -2,51 +2,53 @@
 
 use super::*;
 use crate::commit_log::lmq::{REMOVED_NAMES, STATE_TOPIC};
-use crate::consume_queue::light::{LightQueueInfo, PAGE_QUEUES};
+use crate::consume_queue::light::{LightQueueOffsetSummary, PAGE_QUEUES};
 
 /// Light queues whose removal is in the log. Until [`MessageStore::finish_removal`], new messages
 /// continue with their old offsets.
 pub struct PendingLightQueueRemoval {
     /// Each with the offset at which it ended.
-    queues: Vec<(Arc<ConsumeQueue>, i64)>,
+    queues_with_end_offset: Vec<(Arc<ConsumeQueue>, i64)>,
     /// The queues are gone when the confirm offset has reached this position.
-    pub end_phy_offset: u64,
+    pub removal_end_phy_offset: u64,
 }
 
 impl PendingLightQueueRemoval {
     /// The full names of the queues.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.queues.iter().map(|(queue, _)| queue.topic())
+        self.queues_with_end_offset
+            .iter()
+            .map(|(queue, _)| queue.topic())
     }
 }
 
 impl MessageStore {
-    /// Whether this name is that of a light queue here. Without [`StoreConfig::light_queues`], only
+    /// Whether this name is that of a light queue here. Without [`StoreConfig::enable_lmq`], only
     /// those of lite topics are, unless the store had others when it was opened.
     pub fn is_light_queue(&self, topic: &str) -> bool {
-        self.queues.light.owns(topic)
+        self.queues.light_queue_index.owns(topic)
     }
 
     /// A light queue by its full name; `None` if it has no message yet, or was removed. Does not
     /// block.
-    pub fn light_queue(&self, queue: &str) -> Option<LightQueueInfo> {
-        let info = self.queues.light.info(queue);
+    pub fn light_queue(&self, queue: &str) -> Option<LightQueueOffsetSummary> {
+        let info = self.queues.light_queue_index.info(queue);
         info.filter(|info| info.max_offset > 0)
     }
 
     /// Number of light queues, including those of lite topics.
     pub fn light_queue_count(&self) -> usize {
-        self.queues.light.count()
+        self.queues.light_queue_index.count()
     }
 
     /// Number of lite topics of a parent topic.
     pub fn lite_queue_count(&self, parent: &str) -> usize {
-        self.queues.light.count_of(parent)
+        self.queues.light_queue_index.count_of(parent)
     }
 
     /// The topics that have lite queues, and `""` if there are other light queues.
     pub fn light_queue_parents(&self) -> Vec<String> {
-        self.queues.light.parents()
+        self.queues.light_queue_index.parents()
     }
 
     /// Some light queues of one of the [parents](Self::light_queue_parents), with their full names
@@ -56,15 +58,17 @@ impl MessageStore {
         &self,
         parent: &str,
         cursor: usize,
-    ) -> (Vec<(String, LightQueueInfo)>, Option<usize>) {
-        self.queues.light.page(parent, cursor, PAGE_QUEUES)
+    ) -> (Vec<(String, LightQueueOffsetSummary)>, Option<usize>) {
+        self.queues
+            .light_queue_index
+            .page(parent, cursor, PAGE_QUEUES)
     }
 
     /// All [pages](Self::light_queue_page) of a parent. Each is copied when it is needed.
     pub fn light_queue_pages<'a>(
         &'a self,
         parent: &'a str,
-    ) -> impl Iterator<Item = Vec<(String, LightQueueInfo)>> + 'a {
+    ) -> impl Iterator<Item = Vec<(String, LightQueueOffsetSummary)>> + 'a {
         let mut cursor = Some(0);
         std::iter::from_fn(move || {
             let (page, next) = self.light_queue_page(parent, cursor?);
@@ -95,13 +99,13 @@ impl MessageStore {
         }];
         let queues: Vec<(Arc<ConsumeQueue>, i64)> = queues
             .iter()
-            .map(|(name, end)| (self.queues.light.get(name), *end))
+            .map(|(name, end)| (self.queues.light_queue_index.get(name), *end))
             .collect();
-        self.check_writable(DiskReservePriority::FollowUp, || properties.len())?;
+        self.check_writable(AppendPriorityOnFullDisk::FollowUp, || properties.len())?;
         let mut encoded = SmallVec::new();
         self.encode(&messages, usize::MAX, &mut encoded)?;
         let handles = queues.iter().map(|(queue, _)| Arc::clone(queue));
-        encoded[0].lmq_dispatch = Some(LmqDispatch::removal(&properties, handles));
+        encoded[0].lmq_dispatch = Some(RecordLmqDispatchPlan::removal(&properties, handles));
         let appended = self.append_encoded(&messages, &mut encoded, || {
             if queues.iter().all(|(queue, end)| queue.end_offset() == *end) {
                 Ok(())
@@ -110,16 +114,16 @@ impl MessageStore {
             }
         })?;
         Ok(PendingLightQueueRemoval {
-            queues,
-            end_phy_offset: appended.end_phy_offset,
+            queues_with_end_offset: queues,
+            removal_end_phy_offset: appended.end_phy_offset,
         })
     }
 
     /// Lets the offsets of removed queues begin at 0 again, unless a message has arrived meanwhile.
     /// Call it when nothing refers to the old offsets any more.
     pub fn finish_removal(&self, removal: &PendingLightQueueRemoval) {
-        let _append = self.append.lock();
-        for (queue, end) in &removal.queues {
+        let _append = self.append_state.lock();
+        for (queue, end) in &removal.queues_with_end_offset {
             if queue.max_offset() == 0 && queue.end_offset() == *end {
                 self.queues.sync_next_offset(queue);
             }
@@ -133,8 +137,8 @@ impl MessageStore {
     ///
     /// If the index cannot be written.
     pub fn delete_light_queues(&self, topic: &str, position: u64) -> Result<(), StoreError> {
-        let light = &self.queues.light;
-        let remove = |page: Vec<(String, LightQueueInfo)>| {
+        let light = &self.queues.light_queue_index;
+        let remove = |page: Vec<(String, LightQueueOffsetSummary)>| {
             if page.is_empty() {
                 return Ok(());
             }
@@ -161,7 +165,7 @@ impl MessageStore {
     ///
     /// If the index cannot be written.
     pub fn set_light_queue_end(&self, queue: &str, end: i64) -> Result<(), StoreError> {
-        let light = &self.queues.light;
+        let light = &self.queues.light_queue_index;
         let is_outdated = || {
             light.info(queue).map_or(end > 0, |info| {
                 let max = info.max_offset;
@@ -181,12 +185,12 @@ impl MessageStore {
     /// Runs `change` while no record is appended or enters a queue.
     fn change_light_queues(&self, change: impl FnOnce()) -> Result<(), StoreError> {
         {
-            let (_writer, _append) = (self.writer.lock(), self.append.lock());
+            let (_writer, _append) = (self.writer.lock(), self.append_state.lock());
             change();
         }
         // While we held the lock, other threads left their records for us to write.
         self.drive();
-        recovery::ignore_disk_full(self.queues.light.write_if_large())
+        recovery::ignore_disk_full(self.queues.light_queue_index.write_if_large())
     }
 
     /// Writes each light queue as the files that Apache's broker reads. Call it last before

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::clock::Clock;
 use crate::commit_log::frame;
-use crate::commit_log::frame::RaftFrameIndex;
+use crate::commit_log::frame::RaftFramePositionIndex;
 use crate::commit_log::record::END_FILE_MIN_BLANK;
 use crate::commit_log::segment::CommitLogSegments;
 use crate::config::StoreConfig;
@@ -17,11 +17,11 @@ use crate::consume_queue::ConsumeQueueStore;
 use crate::consume_queue::light::{self, LightQueueIndex};
 use crate::error::StoreError;
 use crate::fs::disk::Disk;
-use crate::index::{IndexService, LastShutdownKind, index_dir};
+use crate::index::{IndexService, LastShutdownForIndexRecovery, index_dir};
 use crate::recovery::checkpoint::{
-    RecoveryOffsets, StoreCheckpoint, StoreCheckpointFiles, boot_id, is_same_boot,
+    CrashRecoveryCheckpoint, StoreCheckpoint, StoreCheckpointFiles, boot_id, is_same_boot,
 };
-use crate::recovery::flush_mark::{self, FlushStateFile, SavedFlushState};
+use crate::recovery::flush_mark::{self, CommitLogFlushStateFile, SavedCommitLogFlushState};
 use crate::recovery::{self, StoreRecoveryResult, format_check};
 
 /// A file of the light queues' journal is this many times smaller than one of the log.
@@ -29,18 +29,18 @@ const JOURNAL_FILES_PER_SEGMENT: u64 = 4;
 
 /// The files of a store after recovery, before any thread uses them.
 pub(super) struct RecoveredStore {
-    pub(super) root_lock: StoreDirLock,
+    pub(super) store_dir_lock: StoreDirLock,
     pub(super) log: Arc<CommitLogSegments>,
-    pub(super) frames: Option<RaftFrameIndex>,
+    pub(super) raft_frame_index: Option<RaftFramePositionIndex>,
     pub(super) queues: ConsumeQueueStore,
     pub(super) index: Option<IndexService>,
-    pub(super) files: StoreCheckpointFiles,
+    pub(super) checkpoint_files: StoreCheckpointFiles,
     pub(super) checkpoint: StoreCheckpoint,
-    pub(super) flush_mark: FlushStateFile,
-    pub(super) recovered: StoreRecoveryResult,
+    pub(super) flush_state_file: CommitLogFlushStateFile,
+    pub(super) recovery_result: StoreRecoveryResult,
     pub(super) last_shutdown: LastShutdown,
     pub(super) flushed_offset: u64,
-    pub(super) previous_process_end: u64,
+    pub(super) previous_run_end_phy_offset: u64,
 }
 
 impl RecoveredStore {
@@ -54,7 +54,7 @@ impl RecoveredStore {
         let root_lock = lock(&root)?;
         format_check::check_supported_format(config)?;
         format_check::check_dledger_mode(config)?;
-        let (flush_mark, noted) = FlushStateFile::open(&root)?;
+        let (flush_mark, noted) = CommitLogFlushStateFile::open(&root)?;
         let io_failed = noted.is_some_and(|noted| noted.io_failed);
         let clean = !abort_file(config).exists() && !io_failed;
         if io_failed {
@@ -87,7 +87,7 @@ impl RecoveredStore {
             root.join(light::DIRECTORY),
             log.segment_size() / JOURNAL_FILES_PER_SEGMENT,
             disk.clone(),
-            config.light_queues,
+            config.enable_lmq,
         )?;
         let queues = ConsumeQueueStore::open(
             root.join("consumequeue"),
@@ -102,14 +102,14 @@ impl RecoveredStore {
         if let Some(own) = own.as_mut().filter(|_| io_failed) {
             // Treat this like a power cut: data that was not synced may be missing, although the
             // machine kept running.
-            own.boot_id = [0; 16];
+            own.os_boot_id = [0; 16];
         }
         let lost_end = own
             .as_ref()
-            .filter(|own| own.dispatched > log.last_end().max(log.min_offset()));
+            .filter(|own| own.dispatched_phy_offset > log.last_end().max(log.min_offset()));
         if let Some(own) = lost_end {
             tracing::error!(
-                reached = own.dispatched,
+                reached = own.dispatched_phy_offset,
                 ends = log.last_end(),
                 directory = %log.dir().display(),
                 "the last files of the commit log are missing, with their messages"
@@ -118,11 +118,14 @@ impl RecoveredStore {
         let left = PreviousStoreRunState {
             was_clean_shutdown: clean,
             io_failed,
-            lacks_last_segments: lost_end.is_some(),
-            same_boot_and_synced_offset: own
-                .as_ref()
-                .map(|own| (is_same_boot(&own.boot_id), own.dispatch_synced)),
-            began_in_this_boot: began_in_this_boot(config),
+            are_last_segments_missing: lost_end.is_some(),
+            same_boot_and_synced_offset: own.as_ref().map(|own| {
+                (
+                    is_same_boot(&own.os_boot_id),
+                    own.dispatch_synced_phy_offset,
+                )
+            }),
+            started_since_os_boot: began_in_this_boot(config),
         };
         let last_shutdown = left.last_shutdown();
         let index = if config.message_index_enable {
@@ -167,7 +170,7 @@ impl RecoveredStore {
         };
         let previous_process_end = if clean || noted.is_none() { 0 } else { end };
         let frames = match compacted {
-            Some(compacted) => Some(RaftFrameIndex::open(log.clone(), compacted, end)?),
+            Some(compacted) => Some(RaftFramePositionIndex::open(log.clone(), compacted, end)?),
             None => None,
         };
         let checkpoint = persist_recovery(&files, &recovered, checkpoint, config)?;
@@ -175,7 +178,7 @@ impl RecoveredStore {
             clean,
             min = log.min_offset(),
             end,
-            records = recovered.record_count,
+            records = recovered.scanned_record_count,
             queues = queues.count(),
             "the store is recovered"
         );
@@ -190,18 +193,18 @@ impl RecoveredStore {
             .map_err(|e| StoreError::io("create", abort_file(config), e))?;
 
         Ok(Self {
-            root_lock,
+            store_dir_lock: root_lock,
             log,
-            frames,
+            raft_frame_index: frames,
             queues,
             index,
-            files,
+            checkpoint_files: files,
             checkpoint,
-            flush_mark,
-            recovered,
+            flush_state_file: flush_mark,
+            recovery_result: recovered,
             last_shutdown,
             flushed_offset,
-            previous_process_end,
+            previous_run_end_phy_offset: previous_process_end,
         })
     }
 }
@@ -212,33 +215,33 @@ pub(super) struct PreviousStoreRunState {
     pub(super) was_clean_shutdown: bool,
     /// A write or a sync of the process failed.
     pub(super) io_failed: bool,
-    pub(super) lacks_last_segments: bool,
+    pub(super) are_last_segments_missing: bool,
     /// Our own offsets exist: were they saved since the machine started? And up to where were
     /// queues and index synced?
     pub(super) same_boot_and_synced_offset: Option<(bool, u64)>,
     /// The process began since the machine started.
-    pub(super) began_in_this_boot: bool,
+    pub(super) started_since_os_boot: bool,
 }
 
 impl PreviousStoreRunState {
     pub(super) fn last_shutdown(&self) -> LastShutdown {
         match self.same_boot_and_synced_offset {
             // Slaves or other members may still have the missing messages.
-            _ if self.lacks_last_segments => LastShutdown::PowerLost,
+            _ if self.are_last_segments_missing => LastShutdown::PowerLost,
             _ if self.was_clean_shutdown => LastShutdown::Clean,
             Some((true, _)) => LastShutdown::Killed,
             // A process that died shortly after its start has not saved any offsets yet.
-            _ if self.began_in_this_boot && !self.io_failed => LastShutdown::Killed,
+            _ if self.started_since_os_boot && !self.io_failed => LastShutdown::Killed,
             _ => LastShutdown::PowerLost,
         }
     }
 
     /// The same for the index.
-    pub(super) fn index_shutdown_kind(&self) -> LastShutdownKind {
+    pub(super) fn index_shutdown_kind(&self) -> LastShutdownForIndexRecovery {
         match self.same_boot_and_synced_offset {
-            _ if self.was_clean_shutdown => LastShutdownKind::Clean,
-            Some((false, synced)) => LastShutdownKind::PowerLost(synced),
-            _ => LastShutdownKind::Killed,
+            _ if self.was_clean_shutdown => LastShutdownForIndexRecovery::Clean,
+            Some((false, synced)) => LastShutdownForIndexRecovery::PowerLost(synced),
+            _ => LastShutdownForIndexRecovery::Killed,
         }
     }
 }
@@ -247,7 +250,7 @@ impl PreviousStoreRunState {
 /// cache, and the first flush syncs it.
 pub(super) fn flushed(
     clean: bool,
-    noted: Option<SavedFlushState>,
+    noted: Option<SavedCommitLogFlushState>,
     end: u64,
     config: &StoreConfig,
 ) -> u64 {
@@ -258,7 +261,7 @@ pub(super) fn flushed(
         // More is unsynced than one of our processes can leave. So another broker has written to
         // this log since, and only the last part may be unsynced.
         Some(noted) => {
-            let bound = config.max_unflushed_bytes + config.tail_ring_bytes as u64;
+            let bound = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
             noted.flushed_offset.max(end.saturating_sub(bound)).min(end)
         }
         // In a dledger group, an entry must not be counted as stored if a power cut could still
@@ -279,16 +282,16 @@ pub(super) fn persist_recovery(
     if recovered.queues_rebuilt {
         // The queues were rebuilt and are not on disk yet. With 0, a Java broker knows this too.
         checkpoint.logics_msg_timestamp = 0;
-        let offsets = RecoveryOffsets {
+        let offsets = CrashRecoveryCheckpoint {
             checkpoint,
-            ..RecoveryOffsets::default()
+            ..CrashRecoveryCheckpoint::default()
         };
         files
             .write(&offsets)
             .and_then(|()| files.sync())
             .map_err(|e| StoreError::io("write", config.root.join("checkpoint"), e))?;
     }
-    if !recovered.recovery_offsets_valid {
+    if !recovered.was_recovery_checkpoint_valid {
         // The offsets describe content that no longer exists.
         files
             .invalidate_offsets()
@@ -305,9 +308,9 @@ mod tests {
     const LEFT: PreviousStoreRunState = PreviousStoreRunState {
         was_clean_shutdown: false,
         io_failed: false,
-        lacks_last_segments: false,
+        are_last_segments_missing: false,
         same_boot_and_synced_offset: Some((true, 70)),
-        began_in_this_boot: true,
+        started_since_os_boot: true,
     };
 
     #[test]
@@ -329,7 +332,7 @@ mod tests {
             (
                 "restart of the machine",
                 PreviousStoreRunState {
-                    began_in_this_boot: false,
+                    started_since_os_boot: false,
                     ..own(Some((false, 70)))
                 },
                 LastShutdown::PowerLost,
@@ -352,7 +355,7 @@ mod tests {
                 "closed, then files were lost",
                 PreviousStoreRunState {
                     was_clean_shutdown: true,
-                    lacks_last_segments: true,
+                    are_last_segments_missing: true,
                     ..LEFT
                 },
                 LastShutdown::PowerLost,
@@ -362,8 +365,11 @@ mod tests {
         }
         assert_eq!(
             own(Some((false, 70))).index_shutdown_kind(),
-            LastShutdownKind::PowerLost(70)
+            LastShutdownForIndexRecovery::PowerLost(70)
         );
-        assert_eq!(own(None).index_shutdown_kind(), LastShutdownKind::Killed);
+        assert_eq!(
+            own(None).index_shutdown_kind(),
+            LastShutdownForIndexRecovery::Killed
+        );
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::commit_log::record;
-use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedCommitLogRecord, StoredRecord};
+use crate::commit_log::record::{CommitLogRecordPeekResult, END_FILE_MIN_BLANK, StoredRecord};
 use crate::consume_queue::{ConsumeQueue, CqUnit, partition};
 use crate::error::{ReadError, StoreError};
 use crate::store::{BoundaryType, MessageStore, QueryMessageResult};
@@ -117,7 +117,7 @@ impl MessageStore {
     ) -> Result<bool, ReadError> {
         match self.read_log(phy_offset, len, out) {
             Err(StoreError::Io { source, .. }) => {
-                Err(self.log.read_errors.of_log(phy_offset, source))
+                Err(self.log.read_error_logger.of_log(phy_offset, source))
             }
             result => Ok(result.is_ok()),
         }
@@ -133,7 +133,7 @@ impl MessageStore {
     ) -> Result<(), ReadError> {
         match self.queues.units(queue, offset, count, out) {
             Err(error) if error.kind() != io::ErrorKind::InvalidData => {
-                let errors = &self.log.read_errors;
+                let errors = &self.log.read_error_logger;
                 Err(errors.of_queue(queue.topic(), queue.queue_id(), error))
             }
             _ => Ok(()),
@@ -162,7 +162,7 @@ impl MessageStore {
         if !read(END_FILE_MIN_BLANK as usize, &mut bytes)? {
             return Ok(None);
         }
-        let PeekedCommitLogRecord::Record { size } = record::peek(&bytes) else {
+        let CommitLogRecordPeekResult::Record { size } = record::peek(&bytes) else {
             return Ok(None);
         };
         let rest = self.log.segment_size() - phy_offset % self.log.segment_size();
@@ -193,7 +193,7 @@ impl MessageStore {
     /// Like [`MessageStore::record_at`], but only from memory. Never reads a file.
     pub fn record_in_memory(&self, phy_offset: u64) -> Option<Vec<u8>> {
         let end = self.confirm_offset();
-        let mut cursor = self.ring.cursor();
+        let mut cursor = self.tail_cache.cursor();
         let mut read = |to: u64| {
             let mut bytes = Vec::new();
             let is_read =
@@ -201,7 +201,7 @@ impl MessageStore {
             is_read.then_some(bytes)
         };
         let head = read(phy_offset.checked_add(END_FILE_MIN_BLANK)?)?;
-        let PeekedCommitLogRecord::Record { size } = record::peek(&head) else {
+        let CommitLogRecordPeekResult::Record { size } = record::peek(&head) else {
             return None;
         };
         let bytes = read(phy_offset.checked_add(size as u64)?)?;
@@ -249,7 +249,7 @@ impl MessageStore {
         let max = max.min(MAX_QUERY);
         let found = index
             .query(hash, max, begin, end, below)
-            .map_err(|error| self.log.read_errors.of_index(&error))?;
+            .map_err(|error| self.log.read_error_logger.of_index(&error))?;
         // The index contains only hashes and whole seconds. Remove records that do not match
         // exactly.
         let wanted = |record: &Bytes| {
@@ -352,7 +352,7 @@ impl MessageStore {
 
     /// Notes that this broker takes messages as a master from now on.
     pub fn record_promotion(&self) {
-        *self.takeover_offset_and_time.lock() =
+        *self.became_master_offset_and_time.lock() =
             Some((self.appended_offset(), self.clock.monotonic()));
     }
 
@@ -360,7 +360,7 @@ impl MessageStore {
     /// than its new queues go. That must not end what a take-over shortly before has begun.
     pub(crate) fn record_topic_deletion(&self) {
         let now = self.clock.monotonic();
-        let mut taken_over = self.takeover_offset_and_time.lock();
+        let mut taken_over = self.became_master_offset_and_time.lock();
         let recent =
             taken_over.filter(|(_, when)| now.saturating_sub(*when) <= CONSUMER_RECONNECT_WINDOW);
         let log_end = recent.map_or_else(|| self.appended_offset(), |(log_end, _)| log_end);
@@ -379,7 +379,7 @@ impl MessageStore {
         &self,
         queue: &ConsumeQueue,
     ) -> Result<Option<i64>, ReadError> {
-        let Some((log_end, when)) = *self.takeover_offset_and_time.lock() else {
+        let Some((log_end, when)) = *self.became_master_offset_and_time.lock() else {
             return Ok(None);
         };
         if self.clock.monotonic().saturating_sub(when) > CONSUMER_RECONNECT_WINDOW {

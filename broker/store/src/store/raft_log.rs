@@ -8,8 +8,8 @@
 use super::*;
 
 impl MessageStore {
-    fn table(&self) -> Result<&RaftFrameIndex, StoreError> {
-        self.frames
+    fn table(&self) -> Result<&RaftFramePositionIndex, StoreError> {
+        self.raft_frame_index
             .as_ref()
             .ok_or_else(|| StoreError::Invalid("this log has no frames".to_owned()))
     }
@@ -22,9 +22,9 @@ impl MessageStore {
 
     /// Index and term of the last entry.
     pub fn last_entry(&self) -> RaftEntryId {
-        self.frames
+        self.raft_frame_index
             .as_ref()
-            .map_or(RaftEntryId::default(), RaftFrameIndex::last)
+            .map_or(RaftEntryId::default(), RaftFramePositionIndex::last)
     }
 
     /// Index and term of the entry before the first one in the log.
@@ -36,9 +36,9 @@ impl MessageStore {
     /// are from the same moment, also while retention deletes a file: another member that begins
     /// its log there would otherwise wait for entries at positions that do not exist.
     pub fn log_start(&self) -> (RaftEntryId, u64) {
-        self.frames
+        self.raft_frame_index
             .as_ref()
-            .map(RaftFrameIndex::start)
+            .map(RaftFramePositionIndex::start)
             .unwrap_or_else(|| (RaftEntryId::default(), self.log.min_offset()))
     }
 
@@ -86,7 +86,7 @@ impl MessageStore {
             )));
         }
         let start = out.len();
-        self.read_log(frame.phy_offset, frame.len as usize, out)?;
+        self.read_log(frame.phy_offset, frame.frame_len as usize, out)?;
         if RaftFrameHeader::parse(&out[start..]) != Some(*frame) {
             out.truncate(start);
             return Err(StoreError::Damaged(format!(
@@ -104,12 +104,12 @@ impl MessageStore {
     ///
     /// If the store is unwritable or has no gate, `term` is stale, or entries are pending.
     pub fn open_gate(&self, term: u64) -> Result<(), PutError> {
-        self.check_writable(DiskReservePriority::Essential, || 0)?;
-        let mut state = self.append.lock();
-        if !state.needs_leader_term || term < self.last_entry().term {
+        self.check_writable(AppendPriorityOnFullDisk::Essential, || 0)?;
+        let mut state = self.append_state.lock();
+        if !state.accepts_appends_only_as_leader || term < self.last_entry().term {
             return Err(PutError::NotLeader);
         }
-        if self.confirm_offset() < state.tail.position {
+        if self.confirm_offset() < state.tail_cache_writer.next_phy_offset {
             return Err(PutError::Busy(
                 "messages of earlier leaders are not in their queues yet",
             ));
@@ -122,7 +122,7 @@ impl MessageStore {
     /// Closes the gate, so that `append` is refused. Returns the last entry. Only the caller can
     /// add entries after it.
     pub fn close_gate(&self) -> RaftEntryId {
-        let mut state = self.append.lock();
+        let mut state = self.append_state.lock();
         state.leader_term = None;
         self.last_entry()
     }
@@ -130,19 +130,19 @@ impl MessageStore {
     /// Waits until a frame that was stamped and ends at `end` is completely appended.
     pub fn wait_appended(&self, end: u64) {
         if self.appended_offset() < end {
-            drop(self.append.lock());
+            drop(self.append_state.lock());
         }
     }
 
     /// Whether `append` is allowed.
     pub fn gate_is_open(&self) -> bool {
-        self.append.lock().leader_term.is_some()
+        self.append_state.lock().leader_term.is_some()
     }
 
     /// Whether the gate is closed and new messages are read back from the log, as after
     /// [`MessageStore::follow_log`].
     pub fn is_following(&self) -> bool {
-        self.append.lock().leader_term.is_none()
+        self.append_state.lock().leader_term.is_none()
             && self.reput_from_offset.load(Ordering::Acquire) != u64::MAX
     }
 
@@ -156,7 +156,7 @@ impl MessageStore {
     pub fn follow_log(&self) -> Result<(), StoreError> {
         self.drive();
         let mut writer = self.writer.lock();
-        let mut state = self.append.lock();
+        let mut state = self.append_state.lock();
         if state.leader_term.is_some() {
             return Err(StoreError::Invalid(
                 "the log is open for appends of the leader".to_owned(),
@@ -166,10 +166,12 @@ impl MessageStore {
             return Ok(());
         }
         let CommitLogWriterState {
-            batch, unconfirmed, ..
+            dispatch_batch: batch,
+            messages_awaiting_confirm: unconfirmed,
+            ..
         } = &mut *writer;
         let given_up = state
-            .pending
+            .messages_to_dispatch
             .drain(..)
             .chain(batch.drain(..))
             .chain(unconfirmed.drain(..));
@@ -190,7 +192,7 @@ impl MessageStore {
     /// Calls the frame stamp for the next frame. After this the append cannot fail any more.
     pub(super) fn run_frame_append_hook(
         &self,
-        table: &RaftFrameIndex,
+        table: &RaftFramePositionIndex,
         state: &CommitLogAppendState,
         term: u64,
         total: u64,
@@ -202,11 +204,15 @@ impl MessageStore {
             index: table.last().index + 1,
             term,
         };
-        let end = state.tail.position;
-        let fits = total + END_FILE_MIN_BLANK <= state.segment_end - end;
+        let end = state.tail_cache_writer.next_phy_offset;
+        let fits = total + END_FILE_MIN_BLANK <= state.segment_end_phy_offset - end;
         stamp.stamp(
             entry,
-            if fits { end } else { state.segment_end },
+            if fits {
+                end
+            } else {
+                state.segment_end_phy_offset
+            },
             total as u32,
         )
     }
@@ -214,7 +220,7 @@ impl MessageStore {
     /// Appends a frame. Call it under the append lock, after [`MessageStore::roll`].
     pub(super) fn push_frame(
         &self,
-        table: &RaftFrameIndex,
+        table: &RaftFramePositionIndex,
         state: &mut CommitLogAppendState,
         term: u64,
         kind: u32,
@@ -223,13 +229,14 @@ impl MessageStore {
         let frame = RaftFrameHeader {
             index: table.last().index + 1,
             term,
-            phy_offset: state.tail.position,
-            len: (FRAME_HEADER + body.len()) as u32,
+            phy_offset: state.tail_cache_writer.next_phy_offset,
+            frame_len: (FRAME_HEADER + body.len()) as u32,
             kind,
             crc: crc32fast::hash(body),
         };
-        self.ring.push(&mut state.tail, &frame.header());
-        self.ring.push(&mut state.tail, body);
+        self.tail_cache
+            .push(&mut state.tail_cache_writer, &frame.header());
+        self.tail_cache.push(&mut state.tail_cache_writer, body);
         table.push(frame);
         frame
     }
@@ -249,12 +256,15 @@ impl MessageStore {
         self.check_not_poisoned()?;
         let table = self.table().map_err(|_| PutError::NotLeader)?;
         let total = self.fits(FRAME_HEADER + body.len())?;
-        let mut state = self.append.lock();
-        self.check_ring_capacity(state.tail.position, 2 * total + END_FILE_MIN_BLANK)?;
+        let mut state = self.append_state.lock();
+        self.check_ring_capacity(
+            state.tail_cache_writer.next_phy_offset,
+            2 * total + END_FILE_MIN_BLANK,
+        )?;
         self.roll(&mut state, total);
         let frame = self.push_frame(table, &mut state, term, kind, body);
         self.appended_offset
-            .store(state.tail.position, Ordering::Release);
+            .store(state.tail_cache_writer.next_phy_offset, Ordering::Release);
         Ok(frame)
     }
 
@@ -267,7 +277,8 @@ impl MessageStore {
     /// If the store has no Raft log or a frame header cannot be read.
     pub fn allow_deletion_before(&self, index: u64) -> Result<(), StoreError> {
         if let Some(end) = self.entry_end(index)? {
-            self.deletable_offset.fetch_max(end, Ordering::AcqRel);
+            self.deletable_below_phy_offset
+                .fetch_max(end, Ordering::AcqRel);
         }
         Ok(())
     }
@@ -276,7 +287,7 @@ impl MessageStore {
     /// bytes wait to be written.
     pub fn has_capacity(&self, bytes: u64) -> bool {
         // Each frame can start a new file, after padding that is at most as long as the frame.
-        !self.write_awaits_space.load(Ordering::Acquire)
+        !self.is_write_waiting_for_disk_space.load(Ordering::Acquire)
             && self
                 .check_log_capacity(self.appended_offset(), 2 * bytes + END_FILE_MIN_BLANK)
                 .is_ok()
@@ -292,8 +303,8 @@ impl MessageStore {
         self.check_not_poisoned()?;
         let table = self.table().map_err(|_| PutError::NotLeader)?;
         let total = self.fits(bytes.len())?;
-        let mut state = self.append.lock();
-        let end = state.tail.position;
+        let mut state = self.append_state.lock();
+        let end = state.tail_cache_writer.next_phy_offset;
         let wrong = PutError::WrongPosition {
             position: frame.phy_offset,
             end,
@@ -308,18 +319,22 @@ impl MessageStore {
             return Err(wrong);
         }
         // The leader starts a new file under the same condition as we do.
-        let rest = state.segment_end - end;
+        let rest = state.segment_end_phy_offset - end;
         let fits = total + END_FILE_MIN_BLANK <= rest;
-        let place = if fits { end } else { state.segment_end };
+        let place = if fits {
+            end
+        } else {
+            state.segment_end_phy_offset
+        };
         if frame.phy_offset != place {
             return Err(wrong);
         }
         self.check_ring_capacity(end, 2 * total + END_FILE_MIN_BLANK)?;
         self.roll(&mut state, total);
-        self.ring.push(&mut state.tail, bytes);
+        self.tail_cache.push(&mut state.tail_cache_writer, bytes);
         table.push(*frame);
         self.appended_offset
-            .store(state.tail.position, Ordering::Release);
+            .store(state.tail_cache_writer.next_phy_offset, Ordering::Release);
         Ok(())
     }
 
@@ -391,14 +406,14 @@ impl MessageStore {
     fn truncate_unconfirmed(&self, position: u64) -> Result<bool, StoreError> {
         let _flushing = self.flush_lock.lock();
         let _writer = self.writer.lock();
-        let mut state = self.append.lock();
+        let mut state = self.append_state.lock();
         if let Some(reason) = self.poisoned() {
             return Err(NotWritableReason::Poisoned(reason).into());
         }
         let on_file = position < self.written_offset();
         if on_file {
-            self.flush_mark.record_truncation(position)?;
-            self.previous_process_end
+            self.flush_state_file.record_truncation(position)?;
+            self.previous_run_end_phy_offset
                 .fetch_min(position, Ordering::AcqRel);
             self.preallocated_offset
                 .fetch_min(position, Ordering::Relaxed);
@@ -406,17 +421,18 @@ impl MessageStore {
         self.table()?
             .truncate_to(position, |at| self.header_at(at))?;
         for mark in [
-            &self.confirm_limit,
+            &self.requested_confirm_offset,
             &self.flushed_offset,
             &self.written_offset,
             &self.appended_offset,
-            &self.writing_until,
+            &self.ongoing_write_end_phy_offset,
         ] {
             mark.fetch_min(position, Ordering::AcqRel);
         }
         self.debug_check();
-        state.tail = self.ring.truncate(position);
-        state.segment_end = position - position % self.log.segment_size() + self.log.segment_size();
+        state.tail_cache_writer = self.tail_cache.truncate(position);
+        state.segment_end_phy_offset =
+            position - position % self.log.segment_size() + self.log.segment_size();
         if on_file {
             self.log.truncate(position)?;
         }
@@ -435,7 +451,7 @@ impl MessageStore {
         self.close_gate();
         self.follow_log()?;
         self.drive();
-        let _resetting = self.reset_lock.lock();
+        let _resetting = self.commit_log_reset_lock.lock();
         table.start_after(entry, position)?;
         self.truncate_to(self.log.min_offset())?;
         self.start_at(position)?;

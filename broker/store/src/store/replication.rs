@@ -33,8 +33,8 @@ impl MessageStore {
         let _flushing = self.flush_lock.lock();
         let mut checkpoint = self.checkpoint.lock();
         let mut writer = self.writer.lock();
-        let mut state = self.append.lock();
-        let end = state.tail.position;
+        let mut state = self.append_state.lock();
+        let end = state.tail_cache_writer.next_phy_offset;
         if position > end || position < self.log.min_offset() {
             return Err(StoreError::Invalid(format!(
                 "cannot truncate to {position}: the log holds {}..{end}",
@@ -45,14 +45,16 @@ impl MessageStore {
             return Err(NotWritableReason::Poisoned(reason).into());
         }
         // If the disk is full, the data stays in memory.
-        ignore_disk_full(self.queues.write_dirty(self.ring.min_offset()))?;
+        ignore_disk_full(self.queues.write_dirty(self.tail_cache.min_offset()))?;
         if let Some(index) = &self.index {
             ignore_disk_full(index.write())?;
         }
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
-        state.pending.clear();
-        writer.batch.clear();
-        writer.unconfirmed.retain(|a| a.phy_offset < position);
+        state.messages_to_dispatch.clear();
+        writer.dispatch_batch.clear();
+        writer
+            .messages_awaiting_confirm
+            .retain(|a| a.phy_offset < position);
         // Cut queues and index before the log. After a crash in between, the log is longer than
         // they are, which recovery repairs.
         remove_queue_table(&self.config)?;
@@ -69,13 +71,13 @@ impl MessageStore {
         if let Some(index) = &self.index {
             index.truncate_to(position)?;
         }
-        self.flush_mark.record_truncation(position)?;
-        self.previous_process_end
+        self.flush_state_file.record_truncation(position)?;
+        self.previous_run_end_phy_offset
             .fetch_min(position, Ordering::AcqRel);
         for mark in [
             &self.confirm_offset,
-            &self.confirm_limit,
-            &self.last_dispatch_limit,
+            &self.requested_confirm_offset,
+            &self.last_dispatch_limit_phy_offset,
             &self.flushed_offset,
             &self.written_offset,
             &self.appended_offset,
@@ -86,38 +88,43 @@ impl MessageStore {
         if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
             self.reput_from_offset.fetch_min(position, Ordering::AcqRel);
         }
-        writer.last_record_offset = last_phy;
-        if let Some(frames) = &self.frames {
+        writer.last_record_phy_offset = last_phy;
+        if let Some(frames) = &self.raft_frame_index {
             frames.truncate_to(position, |at| {
                 let mut header = Vec::new();
                 self.read_log(at, FRAME_HEADER, &mut header)?;
                 Ok(RaftFrameHeader::parse(&header))
             })?;
         }
-        state.tail = self.ring.reset(position);
-        state.segment_end = position - position % self.log.segment_size() + self.log.segment_size();
+        state.tail_cache_writer = self.tail_cache.reset(position);
+        state.segment_end_phy_offset =
+            position - position % self.log.segment_size() + self.log.segment_size();
         self.preallocated_offset.store(position, Ordering::Relaxed);
-        self.writing_until.store(position, Ordering::Relaxed);
+        self.ongoing_write_end_phy_offset
+            .store(position, Ordering::Relaxed);
         self.log.truncate(position)?;
         // Whoever has read the count during the cut may also have read what was cut off.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
         // Reset the saved offsets, because they may be beyond `position`.
-        checkpoint.offsets.dispatched = self.confirm_offset();
-        checkpoint.offsets.queue_table_end = self.confirm_offset();
-        checkpoint.offsets.dispatch_synced = 0;
-        checkpoint.synced_dispatch_offset = 0;
-        checkpoint.offsets.last_record_offset = last_phy;
-        checkpoint.offsets.queue_count = self.queues.count_on_disk() as u64;
-        checkpoint.offsets.last_indexed_offset = self
+        checkpoint.recovery_checkpoint.dispatched_phy_offset = self.confirm_offset();
+        checkpoint.recovery_checkpoint.queue_manifest_end_phy_offset = self.confirm_offset();
+        checkpoint.recovery_checkpoint.dispatch_synced_phy_offset = 0;
+        checkpoint.dispatch_synced_phy_offset = 0;
+        checkpoint.recovery_checkpoint.last_record_phy_offset = last_phy;
+        checkpoint.recovery_checkpoint.queue_count = self.queues.count_on_disk() as u64;
+        checkpoint.recovery_checkpoint.last_indexed_phy_offset = self
             .index
             .as_ref()
             .and_then(IndexService::last_phy)
             .unwrap_or(u64::MAX);
         let path = self.config.root.join("checkpoint");
-        checkpoint.offsets.checkpoint.logics_msg_timestamp = 0;
+        checkpoint
+            .recovery_checkpoint
+            .checkpoint
+            .logics_msg_timestamp = 0;
         checkpoint
             .files
-            .write(&checkpoint.offsets)
+            .write(&checkpoint.recovery_checkpoint)
             .map_err(|e| StoreError::io("write", path, e))
     }
 
@@ -128,19 +135,19 @@ impl MessageStore {
     ///
     /// If the log is not empty, `position` is not a valid start, or on an I/O error.
     pub fn start_at(&self, position: u64) -> Result<(), StoreError> {
-        let _resetting = self.reset_lock.lock();
+        let _resetting = self.commit_log_reset_lock.lock();
         // Queues of a former log end too early. Only those that are loaded get their end corrected.
         self.queues.load_all()?;
         let _flushing = self.flush_lock.lock();
         let _writer = self.writer.lock();
-        let mut state = self.append.lock();
+        let mut state = self.append_state.lock();
         if self.log.last_end() > self.log.min_offset()
-            && state.tail.position != self.log.min_offset()
+            && state.tail_cache_writer.next_phy_offset != self.log.min_offset()
         {
             return Err(StoreError::Invalid(format!(
                 "the log holds {}..{}",
                 self.log.min_offset(),
-                state.tail.position
+                state.tail_cache_writer.next_phy_offset
             )));
         }
         if !position.is_multiple_of(self.log.segment_size()) {
@@ -153,19 +160,19 @@ impl MessageStore {
         if position < self.log.min_offset() {
             self.queues.rewind_to(position)?;
         }
-        self.flush_mark.begin(position)?;
-        self.previous_process_end.store(0, Ordering::Release);
+        self.flush_state_file.begin(position)?;
+        self.previous_run_end_phy_offset.store(0, Ordering::Release);
         self.log.clear(position)?;
-        self.queues.light.clear()?;
+        self.queues.light_queue_index.clear()?;
         for mark in [
             &self.confirm_offset,
-            &self.confirm_limit,
-            &self.last_dispatch_limit,
+            &self.requested_confirm_offset,
+            &self.last_dispatch_limit_phy_offset,
             &self.flushed_offset,
             &self.written_offset,
             &self.appended_offset,
             &self.preallocated_offset,
-            &self.writing_until,
+            &self.ongoing_write_end_phy_offset,
         ] {
             mark.store(position, Ordering::Release);
         }
@@ -175,9 +182,9 @@ impl MessageStore {
         }
         self.debug_check();
         self.queues.set_obsolete_from(position);
-        state.tail = self.ring.reset(position);
-        state.segment_end = position + self.log.segment_size();
-        state.pending.clear();
+        state.tail_cache_writer = self.tail_cache.reset(position);
+        state.segment_end_phy_offset = position + self.log.segment_size();
+        state.messages_to_dispatch.clear();
         Ok(())
     }
 
@@ -215,7 +222,7 @@ impl MessageStore {
     ) -> Result<(), StoreError> {
         let start = out.len();
         if self
-            .ring
+            .tail_cache
             .cursor()
             .read(position, position + len as u64, |piece| {
                 out.extend_from_slice(piece)
@@ -242,16 +249,17 @@ impl MessageStore {
     /// [`MessageStore::open_gate`], and only [`MessageStore::advance_confirm`] makes records
     /// visible.
     pub fn require_gate(&self) {
-        self.append.lock().needs_leader_term = true;
-        self.set_confirm(ConfirmOffsetMode::External);
+        self.append_state.lock().accepts_appends_only_as_leader = true;
+        self.set_confirm(ConfirmOffsetAdvanceMode::External);
     }
 
     /// Takes back [`MessageStore::advance_confirm`] for all that is appended from now on. Returns
     /// the end of the log.
     pub fn hold_confirm(&self) -> u64 {
-        let state = self.append.lock();
-        let end = state.tail.position;
-        self.confirm_limit.fetch_min(end, Ordering::AcqRel);
+        let state = self.append_state.lock();
+        let end = state.tail_cache_writer.next_phy_offset;
+        self.requested_confirm_offset
+            .fetch_min(end, Ordering::AcqRel);
         end
     }
 
@@ -298,14 +306,14 @@ impl MessageStore {
 
     /// First position that can be read without disk access.
     pub fn oldest_in_memory(&self) -> u64 {
-        self.ring.min_offset()
+        self.tail_cache.min_offset()
     }
 
     /// Requests a sync of everything that is written now, also with ASYNC_FLUSH. Does not wait.
     /// Requests at the same time share one sync.
     pub fn request_flush(&self) {
         if self.flushed_offset() < self.written_offset() {
-            self.flush_wanted.request(&self.signals.flush);
+            self.flush_requested.request(&self.signals.flush);
         }
     }
 
@@ -333,11 +341,11 @@ impl MessageStore {
             }
             let rest = size - at % size;
             match record::peek(&block[(at - block_at) as usize..]) {
-                PeekedCommitLogRecord::Blank { size } if size as u64 == rest => {
+                CommitLogRecordPeekResult::Blank { size } if size as u64 == rest => {
                     places.push((at, at + END_FILE_MIN_BLANK));
                     at += rest;
                 }
-                PeekedCommitLogRecord::Record { size } if size as u64 <= rest => {
+                CommitLogRecordPeekResult::Record { size } if size as u64 <= rest => {
                     if at + size as u64 > to {
                         break;
                     }

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use crate::error::{NotWritableReason, StoreError, error_chain};
-use crate::put::DiskReservePriority;
+use crate::put::AppendPriorityOnFullDisk;
 use crate::store::MessageStore;
 
 /// No append uses the last bytes of the disk, which are for queues and metadata files. On a small
@@ -46,7 +46,7 @@ impl MessageStore {
     #[inline]
     pub fn check_writable(
         &self,
-        priority: DiskReservePriority,
+        priority: AppendPriorityOnFullDisk,
         bytes: impl FnOnce() -> usize,
     ) -> Result<(), NotWritableReason> {
         match self.writable() {
@@ -60,21 +60,22 @@ impl MessageStore {
     }
 
     #[cold]
-    fn fits_in_reserve(&self, priority: DiskReservePriority, bytes: u64) -> bool {
+    fn fits_in_reserve(&self, priority: AppendPriorityOnFullDisk, bytes: u64) -> bool {
         let kept_percent = match priority {
-            DiskReservePriority::Producer => return false,
-            DiskReservePriority::FollowUp => {
+            AppendPriorityOnFullDisk::Producer => return false,
+            AppendPriorityOnFullDisk::FollowUp => {
                 (100.0 - self.dynamic_config.warning_level_percent()) / 2.0
             }
-            DiskReservePriority::Essential => 0.0,
+            AppendPriorityOnFullDisk::Essential => 0.0,
         };
         let usage = self.disk.usage(self.log.dir());
-        let one_percent = usage.total / 100;
+        let one_percent = usage.total_bytes / 100;
         let kept = SPARE_BYTES
             .min(one_percent)
             .max((one_percent as f64 * kept_percent) as u64);
         let unwritten = self.appended_offset().saturating_sub(self.written_offset());
-        usage.free > kept + unwritten + bytes && !self.write_awaits_space.load(Ordering::Acquire)
+        usage.free_bytes > kept + unwritten + bytes
+            && !self.is_write_waiting_for_disk_space.load(Ordering::Acquire)
     }
 
     /// Refuses producers above `diskSpaceWarningLevelRatio`, and accepts them again below.
@@ -99,12 +100,13 @@ impl MessageStore {
 
     /// Deletes expired segments at the next check, at any hour (request DELETE_EXPIRED_COMMITLOG).
     pub fn delete_expired_now(&self) {
-        self.delete_now.store(true, Ordering::Release);
+        self.is_manual_cleanup_requested
+            .store(true, Ordering::Release);
     }
 
     /// Whether the guard of [`Self::set_deletion_guard`] lets this part of the log go. May block.
     pub fn ask_deletion_guard(&self, file: Range<u64>) -> bool {
-        match self.deletion_guard.get() {
+        match self.segment_deletion_predicate.get() {
             Some(guard) => guard(file),
             None => !self.config.requires_deletion_guard,
         }
@@ -117,7 +119,7 @@ impl MessageStore {
         // Read the clock once, because it can be set at any moment.
         let now = self.clock.now_ms();
         let step = self
-            .clock_steps
+            .clock_step_detector
             .lock()
             .detect_step(now, self.clock.monotonic());
         if let Some(step) = step {
@@ -177,7 +179,9 @@ impl MessageStore {
             .dynamic_config
             .clean_forcibly_percent()
             .is_some_and(|limit| percent > limit);
-        let asked = self.delete_now.swap(false, Ordering::AcqRel);
+        let asked = self
+            .is_manual_cleanup_requested
+            .swap(false, Ordering::AcqRel);
         if !(due || full || forced || asked) {
             return Ok(0);
         }
@@ -203,7 +207,7 @@ impl MessageStore {
                     "the queues could not be synced"
                 );
             }
-            let _resetting = self.reset_lock.lock();
+            let _resetting = self.commit_log_reset_lock.lock();
             if self.log.min_offset() != first || !self.compact_frames()? {
                 break;
             }
@@ -224,7 +228,7 @@ impl MessageStore {
     /// In a Raft log, saves which entries are about to be deleted. Returns false if the segment
     /// must stay.
     fn compact_frames(&self) -> Result<bool, StoreError> {
-        match &self.frames {
+        match &self.raft_frame_index {
             Some(frames) => frames.compact(|at| self.header_at(at)),
             None => Ok(true),
         }
@@ -241,7 +245,7 @@ impl MessageStore {
             return Ok(None);
         };
         if first.end() > self.confirm_offset().min(self.flushed_offset())
-            || first.end() >= self.deletable_offset.load(Ordering::Acquire)
+            || first.end() >= self.deletable_below_phy_offset.load(Ordering::Acquire)
         {
             return Ok(None);
         }

@@ -36,16 +36,20 @@ impl MessageStore {
     }
 
     pub(super) fn has_work(&self) -> bool {
-        if self.poisoned.load(Ordering::Acquire) || self.write_awaits_space.load(Ordering::Acquire)
+        if self.has_fatal_error.load(Ordering::Acquire)
+            || self.is_write_waiting_for_disk_space.load(Ordering::Acquire)
         {
             return false;
         }
         let written = self.written_offset.load(Ordering::Acquire);
         self.appended_offset.load(Ordering::Acquire) > written
-            || (self.external_confirm.load(Ordering::Acquire)
-                && self.confirm_limit.load(Ordering::Acquire).min(written)
+            || (self.is_confirm_set_by_replication.load(Ordering::Acquire)
+                && self
+                    .requested_confirm_offset
+                    .load(Ordering::Acquire)
+                    .min(written)
                     > (self.confirm_offset.load(Ordering::Acquire))
-                        .max(self.last_dispatch_limit.load(Ordering::Acquire)))
+                        .max(self.last_dispatch_limit_phy_offset.load(Ordering::Acquire)))
     }
 
     /// One round of [`MessageStore::drive`]. Returns false if there was nothing to do.
@@ -55,15 +59,20 @@ impl MessageStore {
         }
         let written = self.written_offset.load(Ordering::Acquire);
         let (end, timestamp) = {
-            let mut state = self.append.lock();
+            let mut state = self.append_state.lock();
             // If the last round failed because the disk was full, its batch is still there. Add the
             // new records after it.
-            if writer.batch.is_empty() {
-                std::mem::swap(&mut writer.batch, &mut state.pending);
+            if writer.dispatch_batch.is_empty() {
+                std::mem::swap(&mut writer.dispatch_batch, &mut state.messages_to_dispatch);
             } else {
-                writer.batch.append(&mut state.pending);
+                writer
+                    .dispatch_batch
+                    .append(&mut state.messages_to_dispatch);
             }
-            (state.tail.position, state.last_timestamp)
+            (
+                state.tail_cache_writer.next_phy_offset,
+                state.last_store_timestamp,
+            )
         };
         if end > written {
             if let Err(error) = self.write(written, end) {
@@ -75,7 +84,8 @@ impl MessageStore {
                 written,
                 "one thread writes at a time"
             );
-            self.written_timestamp.store(timestamp, Ordering::Release);
+            self.last_written_store_timestamp
+                .store(timestamp, Ordering::Release);
             self.written_offset.store(end, Ordering::Release);
         }
         if let Err(error) = self.dispatch(writer) {
@@ -93,11 +103,12 @@ impl MessageStore {
         while from < to {
             let segment = self.log.ensure(from)?;
             let end = to.min(segment.end());
-            self.writing_until.store(end, Ordering::Relaxed);
+            self.ongoing_write_end_phy_offset
+                .store(end, Ordering::Relaxed);
             fence(Ordering::SeqCst);
-            let _zeroing =
-                (self.zeroing_from.load(Ordering::Relaxed) < end).then(|| self.zeroing_lock.lock());
-            let chunks = self.ring.cursor().chunks(from, end);
+            let _zeroing = (self.zero_fill_start_phy_offset.load(Ordering::Relaxed) < end)
+                .then(|| self.zero_fill_lock.lock());
+            let chunks = self.tail_cache.cursor().chunks(from, end);
             while from < end {
                 let mut slices: SmallVec<[IoSlice<'_>; 8]> = SmallVec::new();
                 let mut at = from;
@@ -132,7 +143,10 @@ impl MessageStore {
         if error.is_disk_full() {
             *self.disk_full_reason.lock() = Some(error_chain(&error));
             self.is_disk_full.store(true, Ordering::Release);
-            if !self.write_awaits_space.swap(true, Ordering::AcqRel) {
+            if !self
+                .is_write_waiting_for_disk_space
+                .swap(true, Ordering::AcqRel)
+            {
                 tracing::error!(
                     error = error_chain(&error),
                     "the disk is full: writes are refused until there is space"
@@ -146,9 +160,11 @@ impl MessageStore {
 
     pub(super) fn dispatch(&self, writer: &mut CommitLogWriterState) -> Result<(), StoreError> {
         let written = self.written_offset.load(Ordering::Acquire);
-        let external = self.external_confirm.load(Ordering::Acquire);
+        let external = self.is_confirm_set_by_replication.load(Ordering::Acquire);
         let limit = if external {
-            self.confirm_limit.load(Ordering::Acquire).min(written)
+            self.requested_confirm_offset
+                .load(Ordering::Acquire)
+                .min(written)
         } else {
             written
         };
@@ -157,22 +173,27 @@ impl MessageStore {
         let scan_from = self.reput_from_offset.load(Ordering::Acquire);
         let from_log = scan_from != u64::MAX;
         if from_log {
-            confirm = self.arrivals_from_log(scan_from, limit, &mut writer.batch)?;
+            confirm = self.arrivals_from_log(scan_from, limit, &mut writer.dispatch_batch)?;
             self.reput_from_offset.store(confirm, Ordering::Release);
-        } else if external || !writer.unconfirmed.is_empty() {
-            writer.unconfirmed.extend(writer.batch.drain(..));
+        } else if external || !writer.messages_awaiting_confirm.is_empty() {
+            writer
+                .messages_awaiting_confirm
+                .extend(writer.dispatch_batch.drain(..));
             while let Some(next) = writer
-                .unconfirmed
+                .messages_awaiting_confirm
                 .front()
                 .filter(|a| a.phy_offset + u64::from(a.size) <= limit)
             {
-                writer.batch.push(next.clone());
-                writer.unconfirmed.pop_front();
+                writer.dispatch_batch.push(next.clone());
+                writer.messages_awaiting_confirm.pop_front();
             }
-            if let (None, Some(next)) = (&self.frames, writer.unconfirmed.front()) {
+            if let (None, Some(next)) = (
+                &self.raft_frame_index,
+                writer.messages_awaiting_confirm.front(),
+            ) {
                 // The limit may lie inside that record, or inside the padding before it.
                 let last_end = writer
-                    .batch
+                    .dispatch_batch
                     .last()
                     .map(|a| a.phy_offset + u64::from(a.size));
                 confirm = if next.phy_offset <= limit {
@@ -182,11 +203,12 @@ impl MessageStore {
                 };
             }
         }
-        if self.frames.is_none() {
-            self.last_dispatch_limit.store(limit, Ordering::Release);
+        if self.raft_frame_index.is_none() {
+            self.last_dispatch_limit_phy_offset
+                .store(limit, Ordering::Release);
         }
         let mut hidden = false;
-        for arrival in &writer.batch {
+        for arrival in &writer.dispatch_batch {
             debug_assert!(
                 arrival.phy_offset < confirm,
                 "queues get only confirmed records"
@@ -194,7 +216,7 @@ impl MessageStore {
             hidden |= !arrival.in_consume_queue;
             let (queue, offset) = (&arrival.queue, arrival.queue_offset);
             let unit = recovery::unit(arrival);
-            if queue.is_light && (arrival.in_consume_queue || offset == REMOVED) {
+            if queue.is_light_queue && (arrival.in_consume_queue || offset == REMOVED) {
                 (self.queues).push_light(queue, offset, unit, arrival.store_timestamp);
             } else if arrival.in_consume_queue {
                 self.queues.push(queue, offset, unit)?;
@@ -205,30 +227,33 @@ impl MessageStore {
                 self.queues.sync_next_offset(queue);
             }
         }
-        if let Some(last) = writer.batch.last().filter(|_| from_log) {
-            let mut state = self.append.lock();
-            state.last_timestamp = state.last_timestamp.max(last.store_timestamp);
+        if let Some(last) = writer.dispatch_batch.last().filter(|_| from_log) {
+            let mut state = self.append_state.lock();
+            state.last_store_timestamp = state.last_store_timestamp.max(last.store_timestamp);
         }
-        if let Some(last) = writer.batch.last() {
-            writer.last_record_offset = last.phy_offset;
+        if let Some(last) = writer.dispatch_batch.last() {
+            writer.last_record_phy_offset = last.phy_offset;
         }
         if let Some(index) = &self.index
-            && writer.batch.iter().any(|a| !a.key_hashes.is_empty())
+            && writer
+                .dispatch_batch
+                .iter()
+                .any(|a| !a.index_key_hashes.is_empty())
         {
-            let pending = index.submit(writer.batch.iter().flat_map(recovery::requests));
+            let pending = index.submit(writer.dispatch_batch.iter().flat_map(recovery::requests));
             if pending >= INDEX_WAKE {
                 self.signals.dispatch.raise();
             }
         }
         self.confirm_offset.store(confirm, Ordering::Release);
         if hidden {
-            writer.batch.retain(|a| a.in_consume_queue);
+            writer.dispatch_batch.retain(|a| a.in_consume_queue);
         }
-        if !writer.batch.is_empty() {
+        if !writer.dispatch_batch.is_empty() {
             for listener in self.arrival_listeners.read().iter() {
-                listener(&writer.batch);
+                listener(&writer.dispatch_batch);
             }
-            writer.batch.clear();
+            writer.dispatch_batch.clear();
         }
         Ok(())
     }
@@ -250,7 +275,7 @@ impl MessageStore {
                 bytes.clear();
                 self.read_log(position, FRAME_HEADER, &mut bytes)?;
                 let frame = RaftFrameHeader::parse(&bytes)
-                    .filter(|f| f.phy_offset == position && u64::from(f.len) <= rest)
+                    .filter(|f| f.phy_offset == position && u64::from(f.frame_len) <= rest)
                     .ok_or_else(|| StoreError::Damaged(format!("no entry starts at {position}")))?;
                 if frame.end() > limit || out.len() >= MAX_ARRIVALS_PER_ROUND {
                     break;
@@ -262,14 +287,14 @@ impl MessageStore {
                 continue;
             }
             match record::peek(&bytes) {
-                PeekedCommitLogRecord::Blank { size } if size as u64 == rest => {
+                CommitLogRecordPeekResult::Blank { size } if size as u64 == rest => {
                     // The padding may not have arrived completely yet.
                     if position + rest > limit {
                         break;
                     }
                     position += rest;
                 }
-                PeekedCommitLogRecord::Record { size } if size as u64 <= rest => {
+                CommitLogRecordPeekResult::Record { size } if size as u64 <= rest => {
                     if position + size as u64 > limit {
                         break;
                     }
@@ -304,11 +329,11 @@ impl MessageStore {
         let wanted = match self.config.flush {
             FlushDiskType::SyncFlush => end > flushed,
             FlushDiskType::AsyncFlush => {
-                end.saturating_sub(flushed) >= self.config.write_back_bytes
+                end.saturating_sub(flushed) >= self.config.early_flush_threshold_bytes
             }
         };
         if wanted {
-            self.flush_wanted.request(&self.signals.flush);
+            self.flush_requested.request(&self.signals.flush);
         }
         if self.queues.unwritten_units() >= UNITS_WAKE {
             self.signals.dispatch.raise();

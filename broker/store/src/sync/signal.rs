@@ -7,14 +7,14 @@ use crate::sync::{AtomicBool, Condvar, Mutex, Ordering, fence};
 /// Wakes a waiting thread. If the thread is not waiting at that moment, its next wait returns at
 /// once.
 pub(crate) struct WakeSignal {
-    raised: Mutex<bool>,
+    is_signaled: Mutex<bool>,
     condition: Condvar,
 }
 
 impl Default for WakeSignal {
     fn default() -> Self {
         Self {
-            raised: Mutex::new(false),
+            is_signaled: Mutex::new(false),
             condition: Condvar::new(),
         }
     }
@@ -22,7 +22,7 @@ impl Default for WakeSignal {
 
 impl WakeSignal {
     pub(crate) fn raise(&self) {
-        let mut raised = self.raised.lock();
+        let mut raised = self.is_signaled.lock();
         if !*raised {
             *raised = true;
             self.condition.notify_one();
@@ -30,7 +30,7 @@ impl WakeSignal {
     }
 
     pub(crate) fn wait(&self, timeout: Duration) {
-        let mut raised = self.raised.lock();
+        let mut raised = self.is_signaled.lock();
         if !*raised {
             self.condition.wait_for(&mut raised, timeout);
         }
@@ -40,9 +40,9 @@ impl WakeSignal {
 
 /// A request to another thread. Repeated requests before the thread reacts cause only one signal.
 /// The thread then sees everything that happened before any of these requests.
-pub(crate) struct PendingWakeupFlag(AtomicBool);
+pub(crate) struct CoalescingWakeupFlag(AtomicBool);
 
-impl PendingWakeupFlag {
+impl CoalescingWakeupFlag {
     pub(crate) fn new() -> Self {
         Self(AtomicBool::new(false))
     }

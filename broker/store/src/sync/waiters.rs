@@ -1,23 +1,23 @@
 //! Items that wait until the log has reached a position.
 //!
-//! The watermark is raised first, then [`WatermarkWaiters::release`] takes the lock.
-//! [`WatermarkWaiters::wait`] reads the watermark under the same lock. So every item is released
-//! exactly once.
+//! The watermark is raised first, then [`CommitLogOffsetWaiters::release`] takes the lock.
+//! [`CommitLogOffsetWaiters::wait`] reads the watermark under the same lock. So every item is
+//! released exactly once.
 
 use std::collections::VecDeque;
 
 use crate::sync::Mutex;
 
 /// Sorted by position.
-pub struct WatermarkWaiters<T>(Mutex<VecDeque<(u64, T)>>);
+pub struct CommitLogOffsetWaiters<T>(Mutex<VecDeque<(u64, T)>>);
 
-impl<T> Default for WatermarkWaiters<T> {
+impl<T> Default for CommitLogOffsetWaiters<T> {
     fn default() -> Self {
         Self(Mutex::new(VecDeque::new()))
     }
 }
 
-impl<T> WatermarkWaiters<T> {
+impl<T> CommitLogOffsetWaiters<T> {
     /// Keeps `item` until position `end` is reached. If `reached`, which reads the watermark,
     /// returns at least `end` already, the item is returned immediately.
     pub fn wait(&self, end: u64, item: T, reached: impl Fn() -> u64) -> Option<T> {
@@ -71,7 +71,7 @@ impl<T> WatermarkWaiters<T> {
     }
 }
 
-impl<T> std::fmt::Debug for WatermarkWaiters<T> {
+impl<T> std::fmt::Debug for CommitLogOffsetWaiters<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("WatermarkWaiters").finish_non_exhaustive()
     }

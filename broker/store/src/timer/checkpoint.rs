@@ -6,13 +6,13 @@ use crate::commit_log::record::i64_at;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TimerCheckpoint {
     /// Messages due before this time, in ms, were delivered.
-    pub read_time_ms: i64,
+    pub last_read_time_ms: i64,
     /// The timer log is on disk up to this position.
     pub timer_log_flush_pos: i64,
     /// Offset in the queue of the timer topic up to which messages are in the wheel.
-    pub queue_offset: i64,
+    pub timer_queue_offset: i64,
     /// On a slave: the same offset of its master.
-    pub master_queue_offset: i64,
+    pub master_timer_queue_offset: i64,
     /// `stateVersion` of the checkpoint's `DataVersion`.
     pub state_version: i64,
     /// Time of the checkpoint's `DataVersion`, in milliseconds since the epoch.
@@ -29,10 +29,10 @@ impl TimerCheckpoint {
     pub fn encode(&self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         let fields = [
-            self.read_time_ms,
+            self.last_read_time_ms,
             self.timer_log_flush_pos,
-            self.queue_offset,
-            self.master_queue_offset,
+            self.timer_queue_offset,
+            self.master_timer_queue_offset,
             self.state_version,
             self.version_timestamp,
             self.version_counter,
@@ -47,10 +47,10 @@ impl TimerCheckpoint {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let last = |at| i64_at(bytes, at).unwrap_or(0);
         Some(Self {
-            read_time_ms: i64_at(bytes, 0)?,
+            last_read_time_ms: i64_at(bytes, 0)?,
             timer_log_flush_pos: i64_at(bytes, 8)?,
-            queue_offset: i64_at(bytes, 16)?,
-            master_queue_offset: i64_at(bytes, 24)?,
+            timer_queue_offset: i64_at(bytes, 16)?,
+            master_timer_queue_offset: i64_at(bytes, 24)?,
             state_version: last(32),
             version_timestamp: last(40),
             version_counter: last(48),

@@ -17,7 +17,7 @@ const MAX_ROLLBACKS: usize = 4;
 /// The fields belong together. A broker that continues from here delivers each message once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct TimerProgress {
+pub struct TimerDeliveryProgress {
     /// Records below `queue_offset` that are due before this time are delivered. All others below
     /// `queue_offset` are in the index.
     pub read_time_ms: i64,
@@ -27,19 +27,19 @@ pub struct TimerProgress {
     /// Offset in the queue of the timer topic.
     pub queue_offset: i64,
     /// What was delivered before the clock was set back.
-    #[serde(default, skip_serializing_if = "ClockRollbacks::is_empty")]
-    pub rollbacks: ClockRollbacks,
+    #[serde(default, skip_serializing_if = "TimerClockRollbackHistory::is_empty")]
+    pub rollbacks: TimerClockRollbackHistory,
 }
 
-/// The occasions on which [`TimerProgress::read_time_ms`] has gone back with the clock.
+/// The occasions on which [`TimerDeliveryProgress::read_time_ms`] has gone back with the clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClockRollbacks {
+pub struct TimerClockRollbackHistory {
     count: u64,
     /// The newest one comes first. Unused ones are zero.
-    latest: [ProgressBeforeClockRollback; MAX_ROLLBACKS],
+    latest: [TimerProgressBeforeClockRollback; MAX_ROLLBACKS],
 }
 
-impl ClockRollbacks {
+impl TimerClockRollbackHistory {
     /// Whether a record with this time and position was delivered before one of them.
     pub fn is_delivered(&self, due_ms: i64, phy_offset: u64) -> bool {
         (self.latest.iter()).any(|former| {
@@ -55,12 +55,12 @@ impl ClockRollbacks {
 /// The former progress, which still holds for the records below `log_end`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct ProgressBeforeClockRollback {
+struct TimerProgressBeforeClockRollback {
     delivered_until: (i64, u64),
     log_end: u64,
 }
 
-impl TimerProgress {
+impl TimerDeliveryProgress {
     /// Bytes of [`Self::encode`].
     pub const LEN: usize = 32 + 24 * MAX_ROLLBACKS;
 
@@ -87,9 +87,9 @@ impl TimerProgress {
             read_time_ms: bytes.get_i64(),
             delivered_phy_offset: bytes.get_u64(),
             queue_offset: bytes.get_i64(),
-            rollbacks: ClockRollbacks {
+            rollbacks: TimerClockRollbackHistory {
                 count: bytes.get_u64(),
-                latest: std::array::from_fn(|_| ProgressBeforeClockRollback {
+                latest: std::array::from_fn(|_| TimerProgressBeforeClockRollback {
                     delivered_until: (bytes.get_i64(), bytes.get_u64()),
                     log_end: bytes.get_u64(),
                 }),
@@ -125,7 +125,7 @@ impl TimerProgress {
 
     /// Goes back to an earlier time. What is delivered lies below `log_end`, and stays delivered.
     pub fn roll_back_clock(&mut self, read_time_ms: i64, log_end: u64) {
-        let newest = ProgressBeforeClockRollback {
+        let newest = TimerProgressBeforeClockRollback {
             delivered_until: self.delivered_until(),
             log_end,
         };
@@ -150,7 +150,7 @@ impl TimerProgress {
 
 /// Each file contains the progress and a copy of `config/timercheck`. If the copy differs from that
 /// file, Apache's broker has used the store since then.
-const NEWEST_LEN: usize = TimerProgress::LEN + TimerCheckpoint::LEN;
+const NEWEST_LEN: usize = TimerDeliveryProgress::LEN + TimerCheckpoint::LEN;
 
 /// The content for the file `newest` of a copy of the store: the progress that is in the file
 /// `synced`, if there is any. Its delivered messages are on disk.
@@ -164,9 +164,9 @@ pub fn synced_timer_progress(synced: &Path) -> io::Result<Option<Vec<u8>>> {
 
 /// The progress in two files: `newest` is used after `kill -9`, `synced` after a power cut.
 pub struct TimerProgressFiles {
-    newest: File,
-    synced: DoubleBufferedFile,
-    upstream_checkpoint: [u8; TimerCheckpoint::LEN],
+    latest_unsynced_file: File,
+    synced_file: DoubleBufferedFile,
+    encoded_apache_checkpoint: [u8; TimerCheckpoint::LEN],
 }
 
 impl TimerProgressFiles {
@@ -180,7 +180,7 @@ impl TimerProgressFiles {
         dir: &Path,
         power_lost: bool,
         checkpoint: Option<&TimerCheckpoint>,
-    ) -> io::Result<(Self, Option<TimerProgress>)> {
+    ) -> io::Result<(Self, Option<TimerDeliveryProgress>)> {
         std::fs::create_dir_all(dir)?;
         let path = dir.join("newest");
         let synced = dir.join("synced");
@@ -200,9 +200,10 @@ impl TimerProgressFiles {
             checkpoint.map_or([0; TimerCheckpoint::LEN], TimerCheckpoint::encode);
         let known = bytes
             .filter(|bytes| {
-                bytes.len() == NEWEST_LEN && bytes[TimerProgress::LEN..] == upstream_checkpoint
+                bytes.len() == NEWEST_LEN
+                    && bytes[TimerDeliveryProgress::LEN..] == upstream_checkpoint
             })
-            .and_then(|bytes| TimerProgress::decode(&bytes));
+            .and_then(|bytes| TimerDeliveryProgress::decode(&bytes));
         let newest = OpenOptions::new()
             .read(true)
             .write(true)
@@ -210,17 +211,17 @@ impl TimerProgressFiles {
             .truncate(false)
             .open(&path)?;
         let files = Self {
-            newest,
-            synced: DoubleBufferedFile::new(synced),
-            upstream_checkpoint,
+            latest_unsynced_file: newest,
+            synced_file: DoubleBufferedFile::new(synced),
+            encoded_apache_checkpoint: upstream_checkpoint,
         };
         Ok((files, known))
     }
 
-    fn content(&self, progress: &TimerProgress) -> [u8; NEWEST_LEN] {
+    fn content(&self, progress: &TimerDeliveryProgress) -> [u8; NEWEST_LEN] {
         let mut bytes = [0; NEWEST_LEN];
-        bytes[..TimerProgress::LEN].copy_from_slice(&progress.encode());
-        bytes[TimerProgress::LEN..].copy_from_slice(&self.upstream_checkpoint);
+        bytes[..TimerDeliveryProgress::LEN].copy_from_slice(&progress.encode());
+        bytes[TimerDeliveryProgress::LEN..].copy_from_slice(&self.encoded_apache_checkpoint);
         bytes
     }
 
@@ -229,8 +230,9 @@ impl TimerProgressFiles {
     /// # Errors
     ///
     /// If the write fails, for example on a full disk.
-    pub fn save(&self, progress: &TimerProgress) -> io::Result<()> {
-        self.newest.write_all_at(&self.content(progress), 0)
+    pub fn save(&self, progress: &TimerDeliveryProgress) -> io::Result<()> {
+        self.latest_unsynced_file
+            .write_all_at(&self.content(progress), 0)
     }
 
     /// Stores the progress for the case of a power cut. The index and the delivered messages must
@@ -239,9 +241,9 @@ impl TimerProgressFiles {
     /// # Errors
     ///
     /// If writing or syncing fails.
-    pub fn sync(&mut self, progress: &TimerProgress) -> io::Result<()> {
+    pub fn sync(&mut self, progress: &TimerDeliveryProgress) -> io::Result<()> {
         let content = self.content(progress);
-        self.synced.save(&content)
+        self.synced_file.save(&content)
     }
 
     /// Must be called after `config/timercheck` was written.
@@ -252,9 +254,9 @@ impl TimerProgressFiles {
     pub fn written_for_upstream(
         &mut self,
         checkpoint: &TimerCheckpoint,
-        progress: &TimerProgress,
+        progress: &TimerDeliveryProgress,
     ) -> io::Result<()> {
-        self.upstream_checkpoint = checkpoint.encode();
+        self.encoded_apache_checkpoint = checkpoint.encode();
         self.sync(progress)?;
         self.save(progress)
     }

@@ -21,8 +21,8 @@ fn hand_over(now_ms: i64) -> TimerHandOver {
         now_ms,
         precision_ms: 1000,
         roll_window_slots: 172_800,
-        file_size: 1040,
-        last_record: Some((99, 100)),
+        timer_log_file_size: 1040,
+        last_record_phy_offset_and_size: Some((99, 100)),
         end_phy_offset: u64::MAX,
     }
 }
@@ -124,10 +124,10 @@ proptest! {
             .map(|(minutes, phy)| message(now + minutes * MINUTE, phy * 300)).collect();
         index.add(&units).unwrap();
         let upstream = ApacheTimerWheelFiles::new(dir.path());
-        let progress = TimerProgress { read_time_ms: now, delivered_phy_offset: 900, queue_offset: 61, ..Default::default() };
+        let progress = TimerDeliveryProgress { read_time_ms: now, delivered_phy_offset: 900, queue_offset: 61, ..Default::default() };
         let checkpoint = upstream.write(&index, &progress, &hand_over(now)).unwrap();
         prop_assert_eq!(upstream.checkpoint().unwrap(), Some(checkpoint));
-        prop_assert_eq!((checkpoint.read_time_ms, checkpoint.queue_offset), (now, 61));
+        prop_assert_eq!((checkpoint.last_read_time_ms, checkpoint.timer_queue_offset), (now, 61));
         if is_wheel_stale {
             std::fs::write(dir.path().join("timerwheel"), []).unwrap();
         }
@@ -193,11 +193,11 @@ fn progress_is_believed_until_upstream_had_the_store() {
     let open = |power_lost, checkpoint: Option<&TimerCheckpoint>| {
         TimerProgressFiles::open(dir.path(), power_lost, checkpoint).unwrap()
     };
-    let at = |read_time_ms| TimerProgress {
+    let at = |read_time_ms| TimerDeliveryProgress {
         read_time_ms,
         delivered_phy_offset: 5,
         queue_offset: 6,
-        ..TimerProgress::default()
+        ..TimerDeliveryProgress::default()
     };
     let (mut files, known) = open(false, None);
     assert_eq!(known, None);
@@ -206,7 +206,7 @@ fn progress_is_believed_until_upstream_had_the_store() {
     assert_eq!(open(false, None).1, Some(at(2)), "killed");
     assert_eq!(open(true, None).1, Some(at(1)), "power cut");
     let mut checkpoint = TimerCheckpoint {
-        read_time_ms: 3,
+        last_read_time_ms: 3,
         ..TimerCheckpoint::default()
     };
     assert_eq!(open(false, Some(&checkpoint)).1, None);

@@ -16,7 +16,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::checkpoint::TimerCheckpoint;
-use super::{TimerIndex, TimerIndexEntry, TimerProgress, TimerRecordKind};
+use super::{TimerDeliveryProgress, TimerIndex, TimerIndexEntry, TimerRecordKind};
 use crate::commit_log::record::{BLANK_MAGIC, i32_at, i64_at};
 use crate::commit_log::segment::{file_name, numbered_files};
 use crate::fs::disk::read_full_at;
@@ -48,10 +48,10 @@ pub struct TimerWheelExportParams {
     /// Apache's broker copies them.
     pub roll_window_slots: i64,
     /// `mappedFileSizeTimerLog`. Only used if the store has no timer log yet.
-    pub file_size: u64,
+    pub timer_log_file_size: u64,
     /// Position and size of the last record in the index. Apache's broker takes its progress from
     /// the last unit of the timer log.
-    pub last_record: Option<(u64, u32)>,
+    pub last_record_phy_offset_and_size: Option<(u64, u32)>,
     /// Records from this position on are not written, because Apache's broker will read them
     /// itself.
     pub end_phy_offset: u64,
@@ -209,14 +209,14 @@ impl ApacheTimerWheelFiles {
     pub fn write(
         &self,
         index: &TimerIndex,
-        progress: &TimerProgress,
+        progress: &TimerDeliveryProgress,
         with: &TimerWheelExportParams,
     ) -> io::Result<TimerCheckpoint> {
         let old = numbered_files(&self.log())?;
         let size = match old.first() {
             // Apache's broker requires files of equal length.
             Some(base) => fs::metadata(self.log().join(file_name(*base)))?.len(),
-            None => with.file_size,
+            None => with.timer_log_file_size,
         };
         let precision = with.precision_ms.max(1);
         // The old files are not needed any more: this broker has its own index.
@@ -238,10 +238,10 @@ impl ApacheTimerWheelFiles {
                 .or_insert((-1, -1, 0));
             let is_delete = unit.kind == TimerRecordKind::Delete;
             let at = log.push(&TimerLogUnit {
-                prev_pos: slot.1,
+                previous_unit_position: slot.1,
                 is_rolled,
                 is_delete,
-                write_ms: now,
+                written_at_ms: now,
                 due_ms: slot_ms,
                 phy_offset: unit.phy_offset,
                 size: unit.size,
@@ -254,14 +254,14 @@ impl ApacheTimerWheelFiles {
             slot.2 += if is_delete { -1 } else { 1 };
             Ok(())
         })?;
-        if let Some((phy_offset, size)) = with.last_record {
+        if let Some((phy_offset, size)) = with.last_record_phy_offset_and_size {
             // It is in a past slot, because only its offset is needed.
             let due_ms = progress.read_time_ms.div_euclid(precision) * precision - precision;
             log.push(&TimerLogUnit {
-                prev_pos: -1,
+                previous_unit_position: -1,
                 is_rolled: false,
                 is_delete: false,
-                write_ms: due_ms,
+                written_at_ms: due_ms,
                 due_ms,
                 phy_offset,
                 size,
@@ -275,10 +275,10 @@ impl ApacheTimerWheelFiles {
         // before.
         let first = slots.keys().next().map_or(now, |time| time * precision);
         let checkpoint = TimerCheckpoint {
-            read_time_ms: progress.read_time_ms.max(first.min(now)),
+            last_read_time_ms: progress.read_time_ms.max(first.min(now)),
             timer_log_flush_pos: flushed,
-            queue_offset: progress.queue_offset,
-            master_queue_offset: progress.queue_offset,
+            timer_queue_offset: progress.queue_offset,
+            master_timer_queue_offset: progress.queue_offset,
             state_version: before.state_version,
             version_timestamp: with.now_ms,
             version_counter: before.version_counter + 1,
@@ -337,10 +337,10 @@ fn precision_of(slots: &[i64], read_time_ms: i64) -> i64 {
 
 #[derive(Clone, Copy)]
 struct TimerLogUnit {
-    prev_pos: i64,
+    previous_unit_position: i64,
     is_rolled: bool,
     is_delete: bool,
-    write_ms: i64,
+    written_at_ms: i64,
     /// The time of the slot.
     due_ms: i64,
     phy_offset: u64,
@@ -358,11 +358,11 @@ impl TimerLogUnit {
         if self.is_delete {
             magic |= MAGIC_DELETE;
         }
-        let delay = (self.due_ms - self.write_ms) as i32;
+        let delay = (self.due_ms - self.written_at_ms) as i32;
         bytes[..4].copy_from_slice(&(UNIT as i32).to_be_bytes());
-        bytes[4..12].copy_from_slice(&self.prev_pos.to_be_bytes());
+        bytes[4..12].copy_from_slice(&self.previous_unit_position.to_be_bytes());
         bytes[12..16].copy_from_slice(&magic.to_be_bytes());
-        bytes[16..24].copy_from_slice(&self.write_ms.to_be_bytes());
+        bytes[16..24].copy_from_slice(&self.written_at_ms.to_be_bytes());
         bytes[24..28].copy_from_slice(&delay.to_be_bytes());
         bytes[28..36].copy_from_slice(&self.phy_offset.to_be_bytes());
         bytes[36..40].copy_from_slice(&self.size.to_be_bytes());
@@ -378,10 +378,10 @@ impl TimerLogUnit {
             && magic & !(MAGIC | MAGIC_ROLL | MAGIC_DELETE) == 0;
         let write_ms = i64_at(bytes, 16)?;
         is_unit.then_some(Self {
-            prev_pos: i64_at(bytes, 4)?,
+            previous_unit_position: i64_at(bytes, 4)?,
             is_rolled: magic & MAGIC_ROLL != 0,
             is_delete: magic & MAGIC_DELETE != 0,
-            write_ms,
+            written_at_ms: write_ms,
             due_ms: write_ms.saturating_add(i32_at(bytes, 24)?.into()),
             phy_offset: i64_at(bytes, 28)? as u64,
             size: i32_at(bytes, 36)? as u32,

@@ -24,10 +24,10 @@ use std::time::Duration;
 
 use combining_lock::CombiningLock;
 use loom::thread;
-use ring::CommitLogTailRing;
-use signal::{PendingWakeupFlag, WakeSignal};
+use ring::CommitLogTailCache;
+use signal::{CoalescingWakeupFlag, WakeSignal};
 use sync::{Arc, AtomicBool, AtomicU64, CHUNK, Mutex, Ordering};
-use waiters::WatermarkWaiters;
+use waiters::CommitLogOffsetWaiters;
 
 const MAX_PREEMPTIONS: usize = 3;
 
@@ -159,7 +159,7 @@ fn byte_at(position: u64) -> u8 {
 #[test]
 fn a_reader_of_the_ring_gets_what_was_pushed_or_nothing() {
     every_order(|| {
-        let (ring, mut tail) = CommitLogTailRing::new(2 * CHUNK, 1);
+        let (ring, mut tail) = CommitLogTailCache::new(2 * CHUNK, 1);
         let ring = Arc::new(ring);
         let reader = {
             let ring = ring.clone();
@@ -185,14 +185,14 @@ fn a_reader_of_the_ring_gets_what_was_pushed_or_nothing() {
             ring.push(&mut tail, &bytes);
         }
         reader.join().unwrap();
-        assert_eq!((tail.position, ring.min_offset()), (5, 2));
+        assert_eq!((tail.next_phy_offset, ring.min_offset()), (5, 2));
     });
 }
 
 #[test]
 fn the_writer_reads_what_others_append_behind_it() {
     every_order(|| {
-        let (ring, tail) = CommitLogTailRing::new(3 * CHUNK, 0);
+        let (ring, tail) = CommitLogTailCache::new(3 * CHUNK, 0);
         let shared = Arc::new((ring, Mutex::new(tail), AtomicU64::new(0)));
         let appender = {
             let shared = shared.clone();
@@ -200,10 +200,13 @@ fn the_writer_reads_what_others_append_behind_it() {
                 let (ring, tail, appended) = &*shared;
                 for _ in 0..2 {
                     let mut tail = tail.lock();
-                    let bytes = [byte_at(tail.position), byte_at(tail.position + 1)];
-                    let len = if tail.position == 0 { 2 } else { 1 };
+                    let bytes = [
+                        byte_at(tail.next_phy_offset),
+                        byte_at(tail.next_phy_offset + 1),
+                    ];
+                    let len = if tail.next_phy_offset == 0 { 2 } else { 1 };
                     ring.push(&mut tail, &bytes[..len]);
-                    appended.store(tail.position, Ordering::Release);
+                    appended.store(tail.next_phy_offset, Ordering::Release);
                 }
             })
         };
@@ -227,13 +230,13 @@ fn no_request_for_a_flush_is_lost() {
     every_order(|| {
         struct SharedModelState {
             signal: WakeSignal,
-            wanted: PendingWakeupFlag,
+            wanted: CoalescingWakeupFlag,
             written: AtomicU64,
             flushed: AtomicU64,
         }
         let shared = Arc::new(SharedModelState {
             signal: WakeSignal::default(),
-            wanted: PendingWakeupFlag::new(),
+            wanted: CoalescingWakeupFlag::new(),
             written: AtomicU64::new(0),
             flushed: AtomicU64::new(0),
         });
@@ -281,12 +284,12 @@ fn a_wake_up_before_the_sleep_counts() {
 fn every_answer_is_given_once() {
     every_order(|| {
         struct SharedModelState {
-            waiters: WatermarkWaiters<u64>,
+            waiters: CommitLogOffsetWaiters<u64>,
             written: AtomicU64,
             given: AtomicU64,
         }
         let shared = Arc::new(SharedModelState {
-            waiters: WatermarkWaiters::default(),
+            waiters: CommitLogOffsetWaiters::default(),
             written: AtomicU64::new(0),
             given: AtomicU64::new(0),
         });
@@ -327,11 +330,11 @@ fn every_answer_is_given_once() {
 fn no_answer_waits_for_a_log_that_has_failed() {
     every_order(|| {
         let shared = Arc::new((
-            WatermarkWaiters::default(),
+            CommitLogOffsetWaiters::default(),
             AtomicBool::new(false),
             AtomicU64::new(0),
         ));
-        let fail = |shared: &(WatermarkWaiters<()>, AtomicBool, AtomicU64)| {
+        let fail = |shared: &(CommitLogOffsetWaiters<()>, AtomicBool, AtomicU64)| {
             let failed = shared.0.take(|_, ()| true).len() as u64;
             shared.2.fetch_add(failed, Ordering::AcqRel);
         };

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use store::{
-    BoundaryType, ConfirmOffsetMode, GetMessageStatus, MessageFilter, MessageStore, PropertyFilter,
-    PutError,
+    BoundaryType, ConfirmOffsetAdvanceMode, GetMessageStatus, MessageFilter, MessageStore,
+    PropertyFilter, PutError,
 };
 
 use crate::common::*;
@@ -35,7 +35,7 @@ fn what_is_appended_is_read_hot_then_cold_after_each_kind_of_restart() {
     assert!(!dir.path().join("abort").exists());
 
     let store = open(small(dir.path()));
-    assert_eq!(store.stats().recovered_records, 0);
+    assert_eq!(store.stats().recovery_scanned_record_count, 0);
     assert!(!get(&store, &request("topic", 1, 0, 32)).2);
     assert_eq!(bodies(&store, "topic", 1, 0), wanted);
     assert_eq!(put(&store, "topic", 1, b"next").queue_offset, 300);
@@ -123,19 +123,23 @@ fn statuses_and_limits_are_upstream_s() {
     assert_eq!(status("t", -1), (GetMessageStatus::OffsetTooSmall, 0));
     let (result, bytes, _) = get(&store, &request("t", 0, 10, 100));
     assert_eq!(
-        (result.status, result.count, result.next_begin_offset),
+        (
+            result.status,
+            result.message_count,
+            result.next_begin_offset
+        ),
         (GetMessageStatus::Found, 32, 42)
     );
-    assert_eq!(bytes.len(), result.bytes);
+    assert_eq!(bytes.len(), result.total_bytes);
     let mut one = request("t", 0, 10, 100);
     one.max_bytes = 1;
-    assert_eq!(get(&store, &one).0.count, 1);
+    assert_eq!(get(&store, &one).0.message_count, 1);
     one.max_bytes = 5000;
-    assert_eq!(get(&store, &one).0.count, 2);
+    assert_eq!(get(&store, &one).0.message_count, 2);
     let mut tagged = request("t", 0, 0, 10);
     tagged.filter = MessageFilter::Tags(&[2]);
     let (result, bytes, _) = get(&store, &tagged);
-    assert_eq!((result.count, result.next_begin_offset), (10, 39));
+    assert_eq!((result.message_count, result.next_begin_offset), (10, 39));
     assert_eq!(body(records(&bytes)[1])[0], 6);
     tagged.filter = MessageFilter::Tags(&[9]);
     let result = get(&store, &tagged).0;
@@ -169,7 +173,7 @@ fn a_filter_of_rare_messages_is_answered_once_for_many_and_not_on_a_thread_that_
         let mut wanted = request("t", 0, offset, 32);
         wanted.filter = MessageFilter::Properties(&filter);
         let (result, _, is_quick) = get(&store, &wanted);
-        (result.count, result.next_begin_offset, is_quick)
+        (result.message_count, result.next_begin_offset, is_quick)
     };
     assert_eq!(ask(1, COUNT - 100), (32, COUNT - 68, true));
     assert_eq!(ask(1_000, 0), (3, COUNT, false));
@@ -180,7 +184,7 @@ fn listeners_hear_of_records_after_they_can_be_read() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = small(dir.path());
     // Nothing is flushed meanwhile.
-    config.background_threads = false;
+    config.spawns_background_threads = false;
     let store = open(config);
     let heard = Arc::new(Mutex::new(Vec::new()));
     let (to, weak) = (heard.clone(), Arc::downgrade(&store));
@@ -223,7 +227,7 @@ fn external_confirm_holds_back_what_is_visible() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));
     put(&store, "t", 0, b"before");
-    store.set_confirm(ConfirmOffsetMode::External);
+    store.set_confirm(ConfirmOffsetAdvanceMode::External);
     let first = put(&store, "t", 0, b"one");
     let second = put(&store, "t", 0, b"two");
     assert_eq!(store.written_offset(), second.end_phy_offset);

@@ -39,7 +39,7 @@ pub(crate) fn small(root: &Path) -> StoreConfig {
     config.segment_size = 16 << 10;
     config.consume_queue_file_size = 20 * 50;
     config.max_message_size = 8 << 10;
-    config.tail_ring_bytes = 1 << 20;
+    config.tail_cache_bytes = 1 << 20;
     config.max_hash_slot_num = 100;
     config.max_index_num = 200;
     config.flush = FlushDiskType::AsyncFlush;

@@ -101,7 +101,9 @@ fn a_failed_write_poisons_the_store_and_a_restart_heals_it() {
         (store.written_offset(), store.max_offset("t", 0)),
         (written, 1)
     );
-    assert!(store.watermarks().poisoned && !store.wait_flushed(lost.end_phy_offset, TIMEOUT));
+    assert!(
+        store.watermarks().has_store_failed && !store.wait_flushed(lost.end_phy_offset, TIMEOUT)
+    );
     assert!(store.poisoned().unwrap().contains("os error 5"));
     let refused = append(&store, "t", 0, &[TestMessage::default()]);
     assert!(matches!(
@@ -128,7 +130,7 @@ fn a_failed_fdatasync_poisons_the_store_and_fails_its_waiters() {
     let told = Arc::new(AtomicU64::new(0));
     let to = told.clone();
     store.on_watermark(Box::new(move |w| {
-        if w.poisoned {
+        if w.has_store_failed {
             to.store(w.flushed, Ordering::SeqCst);
         }
     }));
@@ -191,7 +193,7 @@ fn too_much_unflushed_is_answered_busy() {
     let disk = Arc::new(FaultyDisk::default());
     let mut config = small(dir.path());
     config.max_unflushed_bytes = 64 << 10;
-    config.write_back_bytes = 32 << 10;
+    config.early_flush_threshold_bytes = 32 << 10;
     let store = MessageStore::open_with_disk(config, TestClock::at(0), disk.clone()).unwrap();
     disk.sync.store(100, Ordering::SeqCst);
     let mut busy = None;
@@ -335,7 +337,7 @@ fn restarted(root: &std::path::Path) -> (Arc<FaultyDisk>, Arc<MessageStore>) {
     drop(store);
     let disk = Arc::new(FaultyDisk::default());
     let mut config = small(root);
-    config.background_threads = false;
+    config.spawns_background_threads = false;
     let clock = TestClock::at(1_700_000_000_000);
     let store = MessageStore::open_with_disk(config, clock, disk.clone()).unwrap();
     assert_eq!(store.cached_end_offset("t", 0), None);

@@ -36,7 +36,7 @@ pub(crate) fn config(root: &Path) -> StoreConfig {
     let mut config = small(root);
     config.max_hash_slot_num = 500;
     config.max_index_num = 2000;
-    config.tail_ring_bytes = 4 << 20;
+    config.tail_cache_bytes = 4 << 20;
     config
 }
 
@@ -82,7 +82,7 @@ fn read_queue(store: &MessageStore, topic: &str, queue_id: i32) -> Vec<ObservedM
         let (result, bytes, _) = get(store, &request(topic, queue_id, offset, 32));
         assert_eq!(result.status, GetMessageStatus::Found);
         let units = store
-            .query_consume_queue(topic, queue_id, offset, result.count as usize)
+            .query_consume_queue(topic, queue_id, offset, result.message_count as usize)
             .unwrap();
         for (record, unit) in records(&bytes).into_iter().zip(units) {
             assert_eq!((i64_at(record, 28), record.len() as i32), (unit.0, unit.1));
@@ -255,11 +255,11 @@ fn the_pending_timer_messages_of_5_3_3_are_found_in_its_wheel() {
     let store = open(config(&root));
     let upstream = ApacheTimerWheelFiles::new(&root);
     let checkpoint = upstream.checkpoint().unwrap().unwrap();
-    assert_eq!(checkpoint.queue_offset, 26);
+    assert_eq!(checkpoint.timer_queue_offset, 26);
     let read = |phy_offset: u64, _| {
         Some(TimerIndexEntry::from_record(&store.record_at(phy_offset).unwrap()?)?.0)
     };
-    let (mut units, read_time) = upstream.read(checkpoint.read_time_ms, &read).unwrap();
+    let (mut units, read_time) = upstream.read(checkpoint.last_read_time_ms, &read).unwrap();
     assert_eq!(read_time, 1_797_550_900_000);
     units.sort_by_key(|unit| unit.phy_offset);
     let queue = store.query_consume_queue(TIMER_TOPIC, 0, 0, 100).unwrap();

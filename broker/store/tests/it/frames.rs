@@ -553,7 +553,7 @@ fn a_restart_after_a_power_cut_reads_the_tail_alone() {
     crate::power::another_boot(dir.path());
     let store = open(framed(dir.path()));
     assert_eq!(frames(&store), all[..all.len() - 10]);
-    assert!(store.stats().recovered_records < 30);
+    assert!(store.stats().recovery_scanned_record_count < 30);
     let mut config = framed(dir.path());
     config.raft_log = Some(RaftLogConfig {
         committed_phy_offset: 0,

@@ -197,7 +197,7 @@ impl ModelMember {
                     len.into(),
                     self.store().segment_size(),
                 ),
-                len,
+                frame_len: len,
                 kind: OWN,
                 crc: crc32fast::hash(&body),
             };

@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 
 use fastrand::Rng;
 use store::{
-    AppendResult, BoundaryType, ConfirmOffsetMode, MessageStore, PendingLightQueueRemoval,
-    PutError, PutMessage, STATE_TOPIC, StoreBackgroundStep, StoreConfig, TagsCode,
+    AppendResult, BoundaryType, ConfirmOffsetAdvanceMode, MessageStore, PendingLightQueueRemoval,
+    PutError, PutMessage, STATE_TOPIC, StoreBackgroundTaskKind, StoreConfig, TagsCode,
 };
 
 use crate::common::*;
@@ -19,8 +19,8 @@ const QUEUES: [&str; 5] = ["%LMQ%long", "%LMQ%b", "%LMQ%$t$a", "%LMQ%$t$b", "%LM
 
 fn config(root: &Path) -> StoreConfig {
     StoreConfig {
-        light_queues: true,
-        background_threads: false,
+        enable_lmq: true,
+        spawns_background_threads: false,
         message_index_enable: false,
         delete_commit_log_files_interval: Duration::ZERO,
         ..small(root)
@@ -90,9 +90,9 @@ fn delete_first_segment(store: &MessageStore) {
     if let Ok(file) = File::open(store.config().root.join(name)) {
         file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
     }
-    store.step(StoreBackgroundStep::Flush);
+    store.step(StoreBackgroundTaskKind::Flush);
     store.delete_expired_now();
-    store.step(StoreBackgroundStep::Clean);
+    store.step(StoreBackgroundTaskKind::Clean);
 }
 
 fn files_in(dir: &Path) -> Vec<std::path::PathBuf> {
@@ -166,16 +166,16 @@ fn run_history(seed: u64) {
                 let removal = remove(&store, queue, store.max_offset(queue, 0)).unwrap();
                 store.finish_removal(&removal);
                 log.push(LoggedRecord {
-                    position: removal.end_phy_offset - 1,
-                    end: removal.end_phy_offset,
+                    position: removal.removal_end_phy_offset - 1,
+                    end: removal.removal_end_phy_offset,
                     queues: vec![queue],
                     is_removal: true,
                 });
             }
-            7 => store.step(StoreBackgroundStep::Dispatch),
+            7 => store.step(StoreBackgroundTaskKind::Dispatch),
             8 => {
-                store.step(StoreBackgroundStep::Flush);
-                store.step(StoreBackgroundStep::SyncQueues);
+                store.step(StoreBackgroundTaskKind::Flush);
+                store.step(StoreBackgroundTaskKind::SyncQueues);
             }
             9 if !log.is_empty() => {
                 let end = log[rng.usize(log.len().saturating_sub(90)..log.len())].end;
@@ -238,7 +238,7 @@ fn a_long_queue_is_read_from_any_offset_and_searched_by_time() {
     }
     store.shutdown();
     let store = open_at(config, clock);
-    assert_eq!(store.stats().recovered_records, 0);
+    assert_eq!(store.stats().recovery_scanned_record_count, 0);
     assert_eq!(
         (store.lite_queue_count("t"), store.queues().len()),
         (4200, 1)
@@ -272,11 +272,11 @@ fn a_removal_waits_for_its_confirmation_and_loses_no_message_that_races_with_it(
     send(&store, &[queue]);
     send(&store, &[queue]);
     assert!(matches!(remove(&store, queue, 1), Err(PutError::Busy(_))));
-    store.set_confirm(ConfirmOffsetMode::External);
+    store.set_confirm(ConfirmOffsetAdvanceMode::External);
     let removal = remove(&store, queue, 2).unwrap();
     let late = send(&store, &[queue]);
     assert_eq!(range(&store, queue), (0, 2));
-    store.advance_confirm(removal.end_phy_offset);
+    store.advance_confirm(removal.removal_end_phy_offset);
     store.drive_blocking();
     assert_eq!(store.light_queue(queue), None);
     store.finish_removal(&removal);
@@ -315,7 +315,7 @@ fn a_start_without_the_setting_knows_where_the_queues_end() {
     send(&store, &[QUEUES[0]]);
     store.shutdown();
     let store = open(StoreConfig {
-        light_queues: false,
+        enable_lmq: false,
         ..config(dir.path())
     });
     assert_eq!(store.cached_end_offset(QUEUES[0], 0), Some(1));
@@ -342,7 +342,7 @@ fn queues_are_exported_as_files_and_taken_over_from_them() {
     for light_queues in [false, true, true] {
         // Without the setting, they are topics with ordinary files.
         let store = open(StoreConfig {
-            light_queues,
+            enable_lmq: light_queues,
             ..config(dir.path())
         });
         assert_eq!([expired, long].map(|queue| range(&store, queue)), ranges);

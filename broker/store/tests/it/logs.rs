@@ -259,7 +259,7 @@ fn many_queues_open_at_once_and_lazily() {
     store.shutdown();
     drop(store);
     let store = open(config);
-    assert_eq!(store.stats().queues, 2_000);
+    assert_eq!(store.stats().consume_queue_count, 2_000);
     for queue_id in 0..2_000 {
         assert_eq!(
             store.max_offset(&format!("t{}", queue_id / 100), queue_id % 100),
@@ -481,7 +481,7 @@ fn zeroing_ahead_never_meets_the_writer() {
     let mut config = small(dir.path());
     config.flush = store::FlushDiskType::SyncFlush;
     config.segment_size = 8 << 20;
-    config.tail_ring_bytes = 4 << 20;
+    config.tail_cache_bytes = 4 << 20;
     config.max_index_num = 100_000;
     let store = open(config.clone());
     std::thread::scope(|scope| {
@@ -507,7 +507,7 @@ fn zeroing_ahead_never_meets_the_writer() {
     // Force recovery to read and check all messages.
     fs::remove_dir_all(dir.path().join("consumequeue")).unwrap();
     let store = open(config);
-    assert_eq!(store.stats().recovered_records, 4_000);
+    assert_eq!(store.stats().recovery_scanned_record_count, 4_000);
     for queue_id in 0..2 {
         assert_eq!(store.max_offset("t", queue_id), 2_000);
     }

@@ -23,7 +23,7 @@ fn a_million_messages_in_ten_thousand_queues_are_all_there_after_a_kill() {
     let mut config = small(dir.path());
     config.segment_size = 64 << 20;
     config.consume_queue_file_size = 20 * 1_000;
-    config.tail_ring_bytes = 16 << 20;
+    config.tail_cache_bytes = 16 << 20;
     let store = open(config.clone());
     let began = Instant::now();
     for round in 0..ROUNDS {
@@ -49,7 +49,7 @@ fn a_million_messages_in_ten_thousand_queues_are_all_there_after_a_kill() {
     let store = open(config);
     println!("opened in {:?}", began.elapsed());
     let stats = store.stats();
-    assert_eq!(stats.queues, (TOPICS * QUEUES) as usize);
+    assert_eq!(stats.consume_queue_count, (TOPICS * QUEUES) as usize);
     for n in 0..TOPICS * QUEUES {
         let max = store.max_offset(&format!("t{}", n / QUEUES), n % QUEUES);
         assert_eq!(max, ROUNDS * BATCH, "queue {n}");

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use store::{
-    BoundaryType, GetMessageStatus, MessageStore, RealDisk, StoreBackgroundStep, StoreError,
+    BoundaryType, GetMessageStatus, MessageStore, RealDisk, StoreBackgroundTaskKind, StoreError,
 };
 
 use crate::common::*;
@@ -27,18 +27,18 @@ type RecordRanges = Vec<(u64, u64)>;
 enum Shutdown {
     Clean,
     /// The last steps of the background work, each after this many messages.
-    Killed(&'static [(usize, StoreBackgroundStep)]),
+    Killed(&'static [(usize, StoreBackgroundTaskKind)]),
 }
 
 const SHUTDOWNS: [Shutdown; 5] = [
     Shutdown::Clean,
     Shutdown::Killed(&[]),
-    Shutdown::Killed(&[(290, StoreBackgroundStep::Dispatch)]),
-    Shutdown::Killed(&[(COUNT, StoreBackgroundStep::Dispatch)]),
+    Shutdown::Killed(&[(290, StoreBackgroundTaskKind::Dispatch)]),
+    Shutdown::Killed(&[(COUNT, StoreBackgroundTaskKind::Dispatch)]),
     Shutdown::Killed(&[
-        (290, StoreBackgroundStep::Flush),
-        (290, StoreBackgroundStep::SyncQueues),
-        (COUNT, StoreBackgroundStep::Dispatch),
+        (290, StoreBackgroundTaskKind::Flush),
+        (290, StoreBackgroundTaskKind::SyncQueues),
+        (COUNT, StoreBackgroundTaskKind::Dispatch),
     ]),
 ];
 
@@ -47,7 +47,7 @@ fn filled(shutdown: Shutdown) -> (tempfile::TempDir, RecordRanges) {
     let dir = tempfile::tempdir().unwrap();
     let clock = TestClock::at(START_MS);
     let mut config = small(dir.path());
-    config.background_threads = false;
+    config.spawns_background_threads = false;
     let store = open_at(config, clock.clone());
     let places = (0..COUNT)
         .map(|n| {
@@ -344,12 +344,12 @@ fn the_units_of_a_deleted_topic_are_not_taken_for_missing() {
             let end = put(&store, "other", 0, b"stays").end_phy_offset;
             store.delete_topic("t").unwrap();
             if sent == 0 {
-                store.step(StoreBackgroundStep::SyncQueues);
+                store.step(StoreBackgroundTaskKind::SyncQueues);
             }
             for n in 0..sent {
                 put(&store, "t", 0, message(n).as_bytes());
             }
-            store.step(StoreBackgroundStep::Dispatch);
+            store.step(StoreBackgroundTaskKind::Dispatch);
             if truncates {
                 store.truncate_to(end).unwrap();
             }

@@ -196,7 +196,7 @@ async fn all_statistics_count_the_same_messages() {
         let data = admin.ok_json(code::VIEW_BROKER_STATS_DATA, &fields).await;
         ["statsMinute", "statsHour", "statsDay"].map(|window| data[window]["sum"].as_u64())
     };
-    let cluster = node.settings.raw.broker_cluster_name.clone();
+    let cluster = node.settings.raw_config.broker_cluster_name.clone();
     for (stats, key, total, metric_name, expected) in [
         (
             "TOPIC_PUT_NUMS",

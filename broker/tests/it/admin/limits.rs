@@ -206,7 +206,7 @@ async fn a_failed_disk_fails_who_waits_refuses_who_comes_and_a_restart_recovers(
             waiting.spawn(async move { send(&client, &format!("lost {n}")).await });
         }
         eventually("all wait", async || {
-            rig.broker.state.acks.waiting() == WAITING
+            rig.broker.state.pending_send_acks.waiting() == WAITING
         })
         .await;
         if failing_sync {
@@ -223,7 +223,7 @@ async fn a_failed_disk_fails_who_waits_refuses_who_comes_and_a_restart_recovers(
             assert_eq!(response.code, response_code::SYSTEM_ERROR, "{remark}");
             assert!(remark.contains("Input/output error"), "{remark}");
         }
-        assert_eq!(rig.broker.state.acks.bytes_in_flight(), 0);
+        assert_eq!(rig.broker.state.pending_send_acks.bytes_in_flight(), 0);
 
         let refused = send(&rig.admin, "later").await;
         let remark = refused.remark.unwrap_or_default();
@@ -355,7 +355,8 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
             }
         });
     };
-    let known = || rig.broker.state.acks.waiting() + responses.1.load(Ordering::SeqCst);
+    let known =
+        || rig.broker.state.pending_send_acks.waiting() + responses.1.load(Ordering::SeqCst);
     // One connection sends until it is refused. The next connection is accepted, because this limit
     // is per connection.
     for connection in 0..3 {
@@ -367,8 +368,8 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
             eventually("it waits or is refused", async || known() > before).await;
         }
         clients.push(client);
-        let held =
-            usize::try_from(rig.broker.state.acks.bytes_in_flight()).unwrap() / (connection + 1);
+        let held = usize::try_from(rig.broker.state.pending_send_acks.bytes_in_flight()).unwrap()
+            / (connection + 1);
         assert!(
             (PER_CONNECTION..PER_CONNECTION + 2 * BODY).contains(&held),
             "{held}"
@@ -383,9 +384,9 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
         eventually("it waits or is refused", async || known() > before).await;
         clients.push(client);
     }
-    let held = usize::try_from(rig.broker.state.acks.bytes_in_flight()).unwrap();
+    let held = usize::try_from(rig.broker.state.pending_send_acks.bytes_in_flight()).unwrap();
     assert!((IN_ALL..IN_ALL + 2 * BODY).contains(&held), "{held}");
-    let waiting = rig.broker.state.acks.waiting();
+    let waiting = rig.broker.state.pending_send_acks.waiting();
     disk.sync.store(0, Ordering::SeqCst);
     while let Some(done) = sends.join_next().await {
         done.unwrap();
@@ -395,7 +396,7 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
         waiting,
         "who was not refused is stored"
     );
-    assert_eq!(rig.broker.state.acks.bytes_in_flight(), 0);
+    assert_eq!(rig.broker.state.pending_send_acks.bytes_in_flight(), 0);
     let again = clients[0].send(message_of(vec![b'x'; BODY])).await;
     assert_eq!(
         again.code,
@@ -607,7 +608,7 @@ async fn a_retry_is_synced_although_another_thread_writes_it() {
         .start()
         .await;
     let state = &rig.broker.state;
-    state.leases.wait_loaded().await;
+    state.pop_leases.wait_loaded().await;
     for lease in [HOUR, 3 * HOUR] {
         assert!(send(&rig.admin, &"x".repeat(BODY_BYTES)).await.is_success());
         let pop = pop_request("G", "T", "1", "0")
@@ -634,7 +635,7 @@ async fn a_retry_is_synced_although_another_thread_writes_it() {
     let retry_end = state.store.appended_offset() + BODY_BYTES as u64;
     clock.set_forward(4 * HOUR);
     eventually_blocking("the retry to be appended", || {
-        state.leases.signal().wake();
+        state.pop_leases.signal().wake();
         state.store.appended_offset() > retry_end
     });
     drop(stall);

@@ -140,8 +140,8 @@ async fn each_timer_message_is_delivered_once_unless_it_is_recalled() {
     let directory = rig.stop().await;
     // After a switch back to the timer wheel, it goes on behind the messages in RocksDB.
     let checkpoint = TimerCheckpoint {
-        read_time_ms: now,
-        queue_offset: 6,
+        last_read_time_ms: now,
+        timer_queue_offset: 6,
         ..TimerCheckpoint::default()
     };
     let file = directory.path().join("store/config/timercheck");

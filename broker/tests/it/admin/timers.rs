@@ -51,8 +51,8 @@ async fn done_until(rig: &TestBroker, time: i64) {
         let store = &rig.broker.state.store;
         let checkpoint = rig.broker.state.timers.encode_for_slaves().unwrap();
         let checkpoint = TimerCheckpoint::decode(&checkpoint).unwrap();
-        checkpoint.queue_offset == store.max_offset(store::TIMER_TOPIC, 0)
-            && checkpoint.read_time_ms >= time
+        checkpoint.timer_queue_offset == store.max_offset(store::TIMER_TOPIC, 0)
+            && checkpoint.last_read_time_ms >= time
     })
     .await;
 }
@@ -381,9 +381,9 @@ async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_ba
     // As upstream reads them.
     let upstream = ApacheTimerWheelFiles::new(&root);
     let checkpoint = upstream.checkpoint().unwrap().unwrap();
-    assert_eq!(checkpoint.queue_offset, 26);
+    assert_eq!(checkpoint.timer_queue_offset, 26);
     let (left, _) = upstream
-        .read(checkpoint.read_time_ms, &|_, _| None)
+        .read(checkpoint.last_read_time_ms, &|_, _| None)
         .unwrap();
     let left: Vec<_> = left
         .iter()

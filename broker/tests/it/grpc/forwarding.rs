@@ -69,7 +69,7 @@ async fn a_follower_forwards_both_protocols_with_the_permissions_of_the_client()
     assert_eq!(refused.code, response_code::NO_PERMISSION, "{refused:?}");
     assert!(administrator.call(limited).await.is_success());
 
-    let port = follower.state.node.settings.raw.grpc_server_port;
+    let port = follower.state.node.settings.raw_config.grpc_server_port;
     let client = GrpcTestClient::connect(port, "client")
         .await
         .signed_as("somebody");
@@ -127,7 +127,7 @@ async fn group_with_topic(directories: &[tempfile::TempDir; 2]) -> [Arc<Broker>;
 }
 
 async fn client_of(member: &Broker) -> GrpcTestClient {
-    let port = member.state.node.settings.raw.grpc_server_port;
+    let port = member.state.node.settings.raw_config.grpc_server_port;
     GrpcTestClient::connect(port, "client")
         .await
         .signed_as("somebody")

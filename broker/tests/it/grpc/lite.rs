@@ -208,7 +208,7 @@ async fn a_simple_consumer_gets_its_lite_topics_and_a_push_consumer_buries_a_mes
     );
     let end = NotifyClientTerminationRequest::default();
     let _: NotifyClientTerminationResponse = client.call("NotifyClientTermination", end).await;
-    assert_eq!(state.lite.subscribers("chat", "b"), []);
+    assert_eq!(state.lite_subscriptions.subscribers("chat", "b"), []);
 
     // A group that is not bound reads the parent like any topic.
     let plain = GrpcTestClient::connect(port, "plain").await;
@@ -272,7 +272,8 @@ async fn consume_at_a_follower() -> bool {
     if is_undisturbed {
         consumer.await.unwrap();
         eventually("the follower's table", async || {
-            follower.lite.subscribers("chat", "b") == [("L".to_owned(), "other".to_owned())]
+            follower.lite_subscriptions.subscribers("chat", "b")
+                == [("L".to_owned(), "other".to_owned())]
         })
         .await;
     } else {

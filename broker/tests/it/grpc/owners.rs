@@ -422,9 +422,12 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
     let other = other.signed_as("somebody");
     for (name, subscribers) in [("order-0", 1), ("order-3", 2)] {
         eventually(name, async || subscribe(&other, name).await == code::OK).await;
-        assert_eq!(state.lite.subscribers(TOPIC, name).len(), 1);
+        assert_eq!(state.lite_subscriptions.subscribers(TOPIC, name).len(), 1);
         assert_eq!(sync(a, lite_action::COMPLETE_ADD, name).await, code::OK);
-        assert_eq!(state.lite.subscribers(TOPIC, name).len(), subscribers);
+        assert_eq!(
+            state.lite_subscriptions.subscribers(TOPIC, name).len(),
+            subscribers
+        );
         eventually(name, async || subscribe(a, "order-3").await == code::OK).await;
     }
 
@@ -435,7 +438,7 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
         Some(subscribe(a, "order-7").await).filter(|code| *code != code::INTERNAL_SERVER_ERROR)
     });
     assert_eq!(refusal.await, code::HA_NOT_AVAILABLE);
-    let subscriptions = &groups.brokers["a"].0.state.lite;
+    let subscriptions = &groups.brokers["a"].0.state.lite_subscriptions;
     assert_eq!(subscriptions.subscribers(TOPIC, "order-7"), []);
     assert_eq!(subscribe(a, "order-1").await, code::OK);
     groups.stop().await;

@@ -67,7 +67,9 @@ async fn start_message(admin: &RecordingClient, kind: &str, own: &str) -> String
     let send = send_request(kind, 0, 1, &own, b"x").with_ext("f", flag);
     let sent = admin.send(send).await;
     assert!(sent.is_success(), "{kind}: {:?}", sent.remark);
-    let position = MessageId::parse(sent.ext("msgId").unwrap()).unwrap().offset;
+    let position = MessageId::parse(sent.ext("msgId").unwrap())
+        .unwrap()
+        .phy_offset;
     let mut place = [
         position.to_string(),
         sent.ext("queueOffset").unwrap().to_owned(),

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use broker_core::replication::replicas::{InSyncPolicy, SlaveReplica};
+use broker_core::replication::replicas::{InSyncReplicaPolicy, SlaveReplica};
 use config::broker::{BrokerRole, FlushDiskType};
-use config::key::Redacted;
+use config::key::RedactedString;
 use harness::{apply, send_request, simulated_test};
 use protocol::message::{MessageId, MessageRecordView, properties, push_property, records};
 
@@ -112,7 +112,9 @@ impl ApplicationMessage {
             .await;
         assert_eq!(sent.code, response_code::SUCCESS, "{:?}", sent.remark);
         if is_half {
-            let position = MessageId::parse(sent.ext("msgId").unwrap()).unwrap().offset;
+            let position = MessageId::parse(sent.ext("msgId").unwrap())
+                .unwrap()
+                .phy_offset;
             let fields = [
                 ("producerGroup", "producers"),
                 ("tranStateTableOffset", sent.ext("queueOffset").unwrap()),
@@ -283,7 +285,7 @@ async fn a_send_waits_for_the_slave_and_one_client_has_only_its_share_of_such_se
     state.replicas.add(Arc::new(slave));
     state
         .replicas
-        .evaluate(0, &InSyncPolicy::new(&state.node.config()));
+        .evaluate(0, &InSyncReplicaPolicy::new(&state.node.config()));
     let client = GrpcTestClient::connect(port, "client").await;
     let other = GrpcTestClient::connect(port, "other").await;
     // The body is also the message's id, so each send has 40 kB.
@@ -292,14 +294,18 @@ async fn a_send_waits_for_the_slave_and_one_client_has_only_its_share_of_such_se
         let sent = client.send("T", &body, SystemProperties::default()).await;
         sent.status.unwrap().code
     };
-    let waiting =
-        async |sends| eventually("sends wait", async || state.acks.waiting() == sends).await;
+    let waiting = async |sends| {
+        eventually("sends wait", async || {
+            state.pending_send_acks.waiting() == sends
+        })
+        .await
+    };
     let codes = tokio::join!(send(&client), send(&client), async {
         waiting(2).await;
         assert_eq!(send(&client).await, code::TOO_MANY_REQUESTS);
         let timeout = async {
             waiting(3).await;
-            state.acks.give_up_replicated();
+            state.pending_send_acks.give_up_replicated();
         };
         tokio::join!(send(&other), timeout).0
     });
@@ -384,7 +390,7 @@ pub(super) fn with_accounts(directory: &std::path::Path, accounts: &str) -> Brok
     BrokerConfig {
         acl_enable: true,
         acl_config_path: directory.to_string_lossy().into_owned(),
-        inner_client_authentication_credentials: Redacted(credentials.to_owned()),
+        inner_client_authentication_credentials: RedactedString(credentials.to_owned()),
         grpc_server_port: free_port(),
         ..small_config(&directory.join("store"))
     }
@@ -402,7 +408,7 @@ async fn only_a_broker_may_name_a_principal_and_the_request_is_authorized_as_tha
     let stored = peer.call(forwarded("own")).await;
     let position = MessageId::parse(stored.ext("msgId").unwrap())
         .unwrap()
-        .offset;
+        .phy_offset;
     let record = broker
         .state
         .store

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use broker::BrokerConfig;
-use config::key::Redacted;
+use config::key::RedactedString;
 use harness::{GroupTimeouts, TIMEOUT, eventually, name_server_config, start_broker};
 use namesrv::{NameServer, NamesrvConfig};
 use remoting::tls::{TlsContext, TlsSettings};
@@ -76,7 +76,7 @@ async fn a_slave_signs_what_it_asks_its_master() {
     let first = start_broker(secured(master(dir.path(), "ASYNC_MASTER"))).await;
     let credentials = r#"{"accessKey":"the-brokers","secretKey":"secret-1"}"#;
     let second = BrokerConfig {
-        inner_client_authentication_credentials: Redacted(credentials.to_owned()),
+        inner_client_authentication_credentials: RedactedString(credentials.to_owned()),
         ..secured(slave(dir.path(), 1))
     };
     let second = start_broker(second).await;
@@ -101,7 +101,7 @@ async fn a_slave_signs_what_it_asks_its_master() {
         second.state.metadata.topics.get("T").is_some()
     })
     .await;
-    let refusals = &first.state.node.acl.as_ref().unwrap().refusals;
+    let refusals = &first.state.node.acl.as_ref().unwrap().denial_counters;
     let unsigned = refusals.unsigned.load(std::sync::atomic::Ordering::Relaxed);
     assert_eq!(unsigned, 0, "the slave signs every request");
     second.shutdown().await;

@@ -216,14 +216,14 @@ async fn many_clients_wait_for_a_slow_slave_at_once() {
         });
     }
     eventually("all of them wait", async || {
-        master.state.acks.waiting() == CLIENTS
+        master.state.pending_send_acks.waiting() == CLIENTS
     })
     .await;
     slave.reports_again();
     while let Some(sent) = sends.join_next().await {
         sent.unwrap();
     }
-    assert_eq!(master.state.acks.waiting(), 0);
+    assert_eq!(master.state.pending_send_acks.waiting(), 0);
     master.shutdown().await;
 }
 
@@ -244,7 +244,10 @@ async fn a_stop_answers_everybody_who_waits_for_a_slave() {
         let client = Arc::clone(&client);
         runtime::task::spawn(async move { client.call(send("T", "", b"waits")).await.code })
     };
-    eventually("it waits", async || master.state.acks.waiting() == 1).await;
+    eventually("it waits", async || {
+        master.state.pending_send_acks.waiting() == 1
+    })
+    .await;
     master.shutdown().await;
     assert_eq!(waiting.await.unwrap(), FLUSH_SLAVE_TIMEOUT);
 }

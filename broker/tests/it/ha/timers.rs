@@ -48,9 +48,9 @@ async fn a_slave_in_its_masters_place_delivers_the_rest() {
     };
     eventually("the slave to know how far that is", async || {
         let (ours, theirs) = (progress(&slave), progress(&master));
-        ours.queue_offset == 2
-            && ours.read_time_ms == theirs.read_time_ms
-            && ours.read_time_ms > now
+        ours.timer_queue_offset == 2
+            && ours.last_read_time_ms == theirs.last_read_time_ms
+            && ours.last_read_time_ms > now
     })
     .await;
     master.shutdown().await;

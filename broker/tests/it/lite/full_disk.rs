@@ -30,9 +30,12 @@ async fn a_dead_letter_without_room_holds_up_no_other_lite_topic() {
     for _ in 0..2 {
         assert_eq!(bodies(&client.pop().await), ["a0"]);
         clock.set_forward(LEASE);
-        state.leases.signal().wake();
+        state.pop_leases.signal().wake();
     }
-    eventually("the lease ends", async || state.lite.ready_len() > 0).await;
+    eventually("the lease ends", async || {
+        state.lite_subscriptions.ready_len() > 0
+    })
+    .await;
     // Subscriptions and leases still have room.
     disk.fill(97);
     until_producers_are_refused(&rig).await;

@@ -31,7 +31,7 @@ impl Backups {
         eventually("the backup", async || {
             state.store.request_flush();
             let created = source.back_up(&self.repository, state.node.clock.now_ms());
-            created.await.unwrap().saved_range.end >= end
+            created.await.unwrap().saved_phy_offsets.end >= end
         })
         .await;
     }
@@ -55,7 +55,7 @@ fn keeps_subscriptions(config: &mut BrokerConfig) {
 /// The number of the parent's queues in a broker group, and the group that has noted it.
 fn listed(rig: &TestBroker, group: &str) -> Option<(i32, String)> {
     let parent = rig.broker.state.metadata.topics.get("chat")?;
-    let queues = parent.placement.as_ref()?.queues.as_ref()?;
+    let queues = parent.order_queue_layout.as_ref()?.queue_counts.as_ref()?;
     let writer = parent.config.attributes.get(ORDER_WRITER)?;
     Some((queues.queues_of(group), writer.clone()))
 }
@@ -71,7 +71,7 @@ fn settings(rig: &TestBroker) -> Value {
 /// Waits until the master has had the chance to look for expired lite topics.
 async fn until_expiry_has_run(rig: &TestBroker) {
     let state = &rig.broker.state;
-    state.leases.wait_loaded().await;
+    state.pop_leases.wait_loaded().await;
     // The same thread logs offsets.
     for offset in [0, 1, 0] {
         let end = state.state_log.end_offset();

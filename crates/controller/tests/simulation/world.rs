@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use controller::election::{Controller, ControllerAdminError, PromotionOutcome};
-use controller::epochs::EpochList;
+use controller::election::{Controller, ControllerAdminError, MasterPromotionOutcome};
+use controller::epochs::MasterEpochHistory;
 use controller::in_sync::SlaveConnectionId;
-use controller::member::{AssignedRole, ReplicaFailoverStateMachine, StoredReplicaState};
-use controller::table::{BrokerGroupCompareAndSet, BrokerGroupTable};
+use controller::member::{AssignedReplicaRole, ReplicaFailoverStateMachine, StoredReplicaState};
+use controller::table::{BrokerGroupStateCompareAndSet, BrokerGroupStateTable};
 use fastrand::Rng;
 use protocol::controller::{
-    BrokerGroupState, ElectionReason, ReplicaAddresses, ReplicaHeartbeat, ReplicaHeartbeatResponse,
-    ReplicaId, ReportedReplicaRole,
+    ControllerBrokerGroupState, ElectionReason, ReplicaAddresses, ReplicaHeartbeat,
+    ReplicaHeartbeatResponse, ReplicaId, ReportedReplicaRole,
 };
 
 pub(crate) const STEP: Duration = Duration::from_millis(100);
@@ -34,7 +34,7 @@ pub(crate) struct Mode {
 pub(crate) struct Volume {
     pub(crate) log: Vec<u64>,
     synced: usize,
-    epochs: EpochList,
+    epochs: MasterEpochHistory,
     stored: StoredReplicaState,
 }
 
@@ -68,7 +68,7 @@ pub(crate) struct Process {
     session: u64,
     connection: u64,
     heartbeat: Option<Heartbeat>,
-    assignment: AssignedRole,
+    assignment: AssignedReplicaRole,
     /// It has appended, or may append, in its epoch.
     is_serving: bool,
     wants_heartbeat: bool,
@@ -104,12 +104,12 @@ pub(crate) struct World {
     /// One in this many steps of a member, a message or a commit is delayed; 0 for none.
     pub(crate) delays: u32,
     pub(crate) acknowledged: usize,
-    table: BrokerGroupTable,
+    table: BrokerGroupStateTable,
     /// The last committed state, which outlives a lost table.
-    latest: Option<BrokerGroupState>,
+    latest: Option<ControllerBrokerGroupState>,
     controller: Option<Controller>,
     /// A change whose outcome is unknown.
-    uncommitted: Option<BrokerGroupCompareAndSet>,
+    uncommitted: Option<BrokerGroupStateCompareAndSet>,
     streams: Vec<Stream>,
     /// Messages that a consumer could read, or that a synchronous master has acknowledged.
     promised: BTreeMap<u64, u64>,
@@ -143,7 +143,7 @@ impl World {
             cut: BTreeSet::new(),
             delays: 0,
             acknowledged: 0,
-            table: BrokerGroupTable::default(),
+            table: BrokerGroupStateTable::default(),
             latest: None,
             controller: None,
             uncommitted: None,
@@ -158,7 +158,7 @@ impl World {
         world
     }
 
-    pub(crate) fn state(&self) -> &BrokerGroupState {
+    pub(crate) fn state(&self) -> &ControllerBrokerGroupState {
         self.latest.as_ref().unwrap()
     }
 
@@ -170,7 +170,7 @@ impl World {
     /// The member that serves in the current epoch.
     pub(crate) fn master(&self) -> Option<usize> {
         let epoch = self.table.get(GROUP)?.epoch;
-        let serves = |p: &Process| p.is_serving && p.assignment == AssignedRole::Lead(epoch);
+        let serves = |p: &Process| p.is_serving && p.assignment == AssignedReplicaRole::Lead(epoch);
         (self.processes.iter()).position(|process| process.as_ref().is_some_and(serves))
     }
 
@@ -221,7 +221,7 @@ impl World {
             session,
             connection: session,
             heartbeat: None,
-            assignment: AssignedRole::Wait,
+            assignment: AssignedReplicaRole::Wait,
             is_serving: false,
             wants_heartbeat: false,
             is_frozen: false,
@@ -275,7 +275,7 @@ impl World {
 
     pub(crate) fn lose_controller_volumes(&mut self) {
         self.stop_controller();
-        self.table = BrokerGroupTable::default();
+        self.table = BrokerGroupStateTable::default();
         // No response is on its way for as long as three name servers take to start anew.
         for process in self.processes.iter_mut().flatten() {
             process.heartbeat = None;
@@ -302,13 +302,13 @@ impl World {
         };
         let target = Some(id_of(at));
         let promotion = controller.promote(&self.table, GROUP, target, accept, (self.now, 0))?;
-        if let PromotionOutcome::Forced(change, _) = promotion {
+        if let MasterPromotionOutcome::Forced(change, _) = promotion {
             self.commit(*change);
         }
         Ok(())
     }
 
-    fn commit(&mut self, change: BrokerGroupCompareAndSet) {
+    fn commit(&mut self, change: BrokerGroupStateCompareAndSet) {
         let before = self.table.get(GROUP).map(|state| state.epoch);
         assert!(self.table.apply(change));
         self.latest = self.table.get(GROUP).cloned();
@@ -425,7 +425,7 @@ impl World {
             process.acknowledged_end = 0;
             (process.assignment, process.is_serving) = (assignment.clone(), false);
             self.streams.retain(|s| s.slave_session != process.session);
-            if let AssignedRole::Lead(epoch) = assignment {
+            if let AssignedReplicaRole::Lead(epoch) = assignment {
                 let former = self.masters.insert(epoch, process.session);
                 assert_eq!(former, None, "epoch {epoch} has two masters");
                 let volume = &mut self.volumes[at];
@@ -436,9 +436,9 @@ impl World {
             }
         }
         match assignment {
-            AssignedRole::Wait => {}
-            AssignedRole::Lead(epoch) => self.lead(at, process, epoch),
-            AssignedRole::Follow(epoch, master) => {
+            AssignedReplicaRole::Wait => {}
+            AssignedReplicaRole::Lead(epoch) => self.lead(at, process, epoch),
+            AssignedReplicaRole::Follow(epoch, master) => {
                 self.follow(at, process, epoch, master.for_brokers.parse().unwrap());
             }
         }
@@ -476,7 +476,7 @@ impl World {
         let marks = tracker.marks(mode.required);
         process.is_serving |= marks.confirm_offset >= start;
         let log = &mut self.volumes[at].log;
-        if process.is_serving && marks.has_enough_in_sync && !must_resign {
+        if process.is_serving && marks.has_enough_in_sync_replicas && !must_resign {
             for _ in 0..self.rng.u8(..3) {
                 self.serial += 1;
                 process.pending.push_back(log.len() as u64);
@@ -520,10 +520,10 @@ impl World {
                 );
             }
         }
-        let has_lease =
-            marks.has_enough_in_sync && marks.lease_until.is_some_and(|until| now < until);
+        let has_lease = marks.has_enough_in_sync_replicas
+            && marks.master_lease_until.is_some_and(|until| now < until);
         while let Some(&position) = process.pending.front() {
-            if position < confirm.min(marks.replicated_offset) {
+            if position < confirm.min(marks.min_replicas_acked_offset) {
                 assert!(self.copies[&log[position as usize]].len() >= mode.required);
             } else if !mode.is_sync && has_lease {
                 assert!(!is_deposed, "a former master acknowledges");

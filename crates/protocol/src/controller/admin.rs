@@ -29,9 +29,9 @@ pub struct ElectMasterResponseHeader {
     pub master_broker_id: ReplicaId,
     /// The master's address for clients.
     pub master_address: String,
-    /// [`super::BrokerGroupState::epoch`].
+    /// [`super::ControllerBrokerGroupState::epoch`].
     pub master_epoch: u64,
-    /// [`super::BrokerGroupState::version`], as far as it fits into an `int`.
+    /// [`super::ControllerBrokerGroupState::version`], as far as it fits into an `int`.
     pub sync_state_set_epoch: i32,
     /// Our own field: what a forced election may have lost, in words.
     pub estimated_loss: Option<String>,
@@ -102,7 +102,7 @@ pub struct ReplicasInfo {
     pub master_broker_id: Option<ReplicaId>,
     /// The master's address for clients.
     pub master_address: Option<String>,
-    /// [`super::BrokerGroupState::epoch`].
+    /// [`super::ControllerBrokerGroupState::epoch`].
     pub master_epoch: u64,
     /// As in [`ElectMasterResponseHeader`].
     pub sync_state_set_epoch: i32,

@@ -25,7 +25,7 @@ const MAX_RELEARN_INTERVAL: u32 = 1024;
 pub struct RemotingHeaderCache {
     entries: [CachedRemotingHeader; CACHE_CAPACITY],
     /// Positions of the fields in the last parsed header.
-    index: JsonHeaderFieldIndex,
+    last_header_field_index: JsonHeaderFieldIndex,
     /// How many sends were learned.
     cached_send_count: u32,
 }
@@ -41,9 +41,9 @@ struct CachedRemotingHeader {
     /// The parts that do not change.
     view: Option<RemotingHeaderView<'static>>,
     /// Length of the last header that was parsed and not remembered.
-    last_miss_len: usize,
+    last_missed_header_len: usize,
     /// `header`, if it is a send.
-    send: Option<Box<CachedSendHeader>>,
+    send_header: Option<Box<CachedSendHeader>>,
     /// Sends in a row that have the structure of `header` but do not repeat it, and how many of
     /// them are tolerated.
     consecutive_misses: u32,
@@ -68,40 +68,41 @@ impl RemotingHeaderCache {
         let slot = header.len() % CACHE_CAPACITY;
         let known = &mut self.entries[slot];
         let numbers = known
-            .send
+            .send_header
             .as_ref()
             .and_then(|send| send.numbers(&known.header, header));
         if let Some(numbers) = numbers
             && let Some(view) = known.view_with_opaque(header)
         {
-            (known.last_miss_len, known.consecutive_misses) = (0, 0);
+            (known.last_missed_header_len, known.consecutive_misses) = (0, 0);
             let mut view = view.indexed(header, &known.index);
-            view.repetition = known
-                .send
+            view.send_cache_hit = known
+                .send_header
                 .as_ref()
                 .map(|send| send.repeated(header, numbers));
             return Ok(view);
         }
         if let Some(view) = known.view_of(header) {
-            known.last_miss_len = 0;
+            known.last_missed_header_len = 0;
             if known.should_relearn() {
                 let layout = next_layout(&mut self.cached_send_count, slot);
                 known.learn(header, &view.indexed(header, &known.index.clone()), layout);
             }
             return Ok(view.indexed(header, &known.index));
         }
-        let Ok(view) = RemotingHeaderView::parse_json(header, &mut self.index) else {
+        let Ok(view) = RemotingHeaderView::parse_json(header, &mut self.last_header_field_index)
+        else {
             return RemotingHeaderView::parse_dialect(serialize_type, header, strict);
         };
         if header.len() <= MAX_CACHED_HEADER_LEN {
-            if known.last_miss_len == header.len() {
-                known.remember(header, &view, &self.index);
+            if known.last_missed_header_len == header.len() {
+                known.remember(header, &view, &self.last_header_field_index);
                 let layout = next_layout(&mut self.cached_send_count, slot);
                 known.learn(header, &view, layout);
             }
-            known.last_miss_len = header.len();
+            known.last_missed_header_len = header.len();
         }
-        Ok(view.indexed(header, &self.index))
+        Ok(view.indexed(header, &self.last_header_field_index))
     }
 }
 
@@ -116,7 +117,7 @@ impl CachedRemotingHeader {
     /// Whether a header that has the structure of the known send, but does not repeat it, should
     /// take its place. A client whose sends always differ is asked less and less often.
     fn should_relearn(&mut self) -> bool {
-        if self.send.is_none() {
+        if self.send_header.is_none() {
             return false;
         }
         self.consecutive_misses += 1;
@@ -130,13 +131,13 @@ impl CachedRemotingHeader {
 
     /// Learns a send with the structure of the remembered header. It takes its place.
     fn learn(&mut self, header: &[u8], view: &RemotingHeaderView<'_>, layout: Option<NonZeroU32>) {
-        self.send = None;
+        self.send_header = None;
         let (Some(layout), Some(fields)) = (layout, self.index.fields()) else {
             return;
         };
         if self.header.len() == header.len() {
             let send = CachedSendHeader::learn(header, view, self.index.opaque, fields, layout);
-            self.send = send.map(Box::new);
+            self.send_header = send.map(Box::new);
             self.header.copy_from_slice(header);
         }
     }
@@ -296,7 +297,7 @@ mod tests {
         let mut properties = Vec::new();
         send.append_properties(&mut properties);
         let header = SendHeader {
-            repetition: None,
+            cache_hit: None,
             ..send
         };
         format!("{header:?} {:?}", String::from_utf8(properties).unwrap())
@@ -316,7 +317,7 @@ mod tests {
             return ("no header".to_owned(), None);
         };
         let layout = view
-            .repetition
+            .send_cache_hit
             .map(|r| r.append_properties(&mut Vec::new()));
         (sent(&view), layout)
     }

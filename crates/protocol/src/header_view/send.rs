@@ -47,7 +47,7 @@ pub struct SendHeader<'a> {
     /// The broker that the client addresses; older clients send none.
     pub broker_name: Option<Cow<'a, str>>,
     /// Set if the connection repeats a known send.
-    pub(super) repetition: Option<SendHeaderCacheHit<'a>>,
+    pub(super) cache_hit: Option<SendHeaderCacheHit<'a>>,
 }
 
 /// Whether requests with this code name their fields by letters.
@@ -93,7 +93,7 @@ impl<'a> SendHeader<'a> {
     ///
     /// If a required field is missing or a value does not fit its type.
     pub fn parse(view: &RemotingHeaderView<'a>) -> Result<Self, CustomHeaderError> {
-        if let Some(header) = view.repetition.and_then(SendHeaderCacheHit::send) {
+        if let Some(header) = view.send_cache_hit.and_then(SendHeaderCacheHit::send) {
             return Ok(header);
         }
         let letters = uses_short_field_names(view.code);
@@ -132,7 +132,7 @@ impl<'a> SendHeader<'a> {
     /// the same number have the same properties at the same places, with equal values but for those
     /// of UNIQ_KEY, KEYS and TAGS.
     pub fn append_properties(&self, out: &mut Vec<u8>) -> Option<NonZeroU32> {
-        match self.repetition {
+        match self.cache_hit {
             Some(repetition) => Some(repetition.append_properties(out)),
             None => {
                 self.properties.append_to(out);
@@ -203,18 +203,18 @@ pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
 #[derive(Clone, Debug)]
 pub struct SendResponseTemplate {
     /// Begins with room for the length fields.
-    before_opaque: Vec<u8>,
-    before_offset: Vec<u8>,
+    bytes_before_opaque: Vec<u8>,
+    bytes_before_offset: Vec<u8>,
 }
 
 /// The end of a response, put together here because each piece that is appended to a buffer costs a
 /// check and a call.
-struct SendResponseTailBuffer {
+struct SendResponseSuffixBuffer {
     bytes: [u8; Self::LONGEST],
     len: usize,
 }
 
-impl SendResponseTailBuffer {
+impl SendResponseSuffixBuffer {
     /// 16 hexadecimal digits, two numbers, and the text around them.
     const LONGEST: usize = 96;
 
@@ -239,9 +239,9 @@ impl SendResponseTemplate {
         middle.put_slice(b",\"msgId\":\"");
         middle.put_slice(host.as_bytes());
         Self {
-            before_opaque:
+            bytes_before_opaque:
                 b"\0\0\0\0\0\0\0\0{\"code\":0,\"flag\":1,\"language\":\"JAVA\",\"opaque\":".to_vec(),
-            before_offset: middle.to_vec(),
+            bytes_before_offset: middle.to_vec(),
         }
     }
 
@@ -256,11 +256,11 @@ impl SendResponseTemplate {
     ) {
         const HEX: &[u8; 16] = b"0123456789ABCDEF";
         let start = out.len();
-        out.put_slice(&self.before_opaque);
+        out.put_slice(&self.bytes_before_opaque);
         put_int(out, opaque);
-        out.put_slice(&self.before_offset);
-        let mut tail = SendResponseTailBuffer {
-            bytes: [0; SendResponseTailBuffer::LONGEST],
+        out.put_slice(&self.bytes_before_offset);
+        let mut tail = SendResponseSuffixBuffer {
+            bytes: [0; SendResponseSuffixBuffer::LONGEST],
             len: 0,
         };
         let digit = |at: usize| HEX[(phy_offset >> (60 - 4 * at)) as usize & 15];

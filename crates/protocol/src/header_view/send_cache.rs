@@ -30,7 +30,7 @@ pub(super) struct CachedSendHeader {
     /// What does not change. The texts that are not copied are empty.
     fixed_fields: SendHeader<'static>,
     /// The properties with their escapes resolved.
-    properties: Vec<u8>,
+    unescaped_properties: Vec<u8>,
     /// Values within the properties that may change: where they are in the header, and where in
     /// `properties`.
     variable_properties: Vec<(HeaderTextSpan, usize)>,
@@ -124,10 +124,10 @@ impl CachedSendHeader {
                 default_topic: EscapedHeaderText::default(),
                 properties: EscapedHeaderText::default(),
                 broker_name: send.broker_name.map(|name| Cow::Owned(name.into_owned())),
-                repetition: None,
+                cache_hit: None,
                 ..send
             },
-            properties,
+            unescaped_properties: properties,
             variable_properties,
             layout_id,
         })
@@ -189,14 +189,14 @@ impl<'a> SendHeaderCacheHit<'a> {
             max_reconsume_times: same.max_reconsume_times,
             batch: same.batch,
             broker_name: same.broker_name.as_deref().map(Cow::Borrowed),
-            repetition: Some(self),
+            cache_hit: Some(self),
         })
     }
 
     /// Appends the properties with their escapes resolved; returns the number of their layout.
     pub(super) fn append_properties(self, out: &mut Vec<u8>) -> NonZeroU32 {
         let start = out.len();
-        out.extend_from_slice(&self.cached.properties);
+        out.extend_from_slice(&self.cached.unescaped_properties);
         for (value, at) in &self.cached.variable_properties {
             let value = &self.header[value.range()];
             out[start + at..start + at + value.len()].copy_from_slice(value);

@@ -17,10 +17,10 @@ fn integer_and_object_keys_are_read() {
     assert_eq!(body.offset_table[&MessageQueue::new("T", "b", 1)], 5);
     assert_eq!(body.offset_table[&MessageQueue::new("T", "b", 0)], -1);
 
-    let escaped = to_vec(&body, JsonQueueKeyStyle::Escaped);
+    let escaped = to_vec(&body, MessageQueueJsonKeyStyle::Escaped);
     assert_eq!(from_slice::<ResetOffsetBody>(&escaped).unwrap(), body);
     assert!(serde_json::from_slice::<Value>(&escaped).is_ok());
-    let raw = to_vec(&body, JsonQueueKeyStyle::Raw);
+    let raw = to_vec(&body, MessageQueueJsonKeyStyle::Raw);
     assert_eq!(
         String::from_utf8(raw).unwrap(),
         r#"{"offsetTable":{{"brokerName":"b","queueId":0,"topic":"T"}:-1,{"brokerName":"b","queueId":1,"topic":"T"}:5}}"#
@@ -35,7 +35,10 @@ fn integer_keys_are_written_quoted_and_compact() {
         cluster: "c".to_owned(),
         ..BrokerData::default()
     };
-    for style in [JsonQueueKeyStyle::Raw, JsonQueueKeyStyle::Escaped] {
+    for style in [
+        MessageQueueJsonKeyStyle::Raw,
+        MessageQueueJsonKeyStyle::Escaped,
+    ] {
         let text = String::from_utf8(to_vec(&data, style)).unwrap();
         assert!(text.contains(r#""brokerAddrs":{"0":"a:1"}"#), "{text}");
         assert!(!text.contains(' '), "{text}");
@@ -45,16 +48,16 @@ fn integer_keys_are_written_quoted_and_compact() {
 #[test]
 fn the_style_follows_the_language() {
     assert_eq!(
-        JsonQueueKeyStyle::for_language(LanguageCode::Java),
-        JsonQueueKeyStyle::Raw
+        MessageQueueJsonKeyStyle::for_language(LanguageCode::Java),
+        MessageQueueJsonKeyStyle::Raw
     );
     assert_eq!(
-        JsonQueueKeyStyle::for_language(LanguageCode::Go),
-        JsonQueueKeyStyle::Raw
+        MessageQueueJsonKeyStyle::for_language(LanguageCode::Go),
+        MessageQueueJsonKeyStyle::Raw
     );
     assert_eq!(
-        JsonQueueKeyStyle::for_language(LanguageCode::Cpp),
-        JsonQueueKeyStyle::Escaped
+        MessageQueueJsonKeyStyle::for_language(LanguageCode::Cpp),
+        MessageQueueJsonKeyStyle::Escaped
     );
 }
 

@@ -25,8 +25,8 @@ use crate::ext::parse_int;
 
 /// Converts `value` to a `T`.
 pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
-    let blanks = IgnoredJsonValues::default();
-    let read = T::deserialize(CoercingDeserializer {
+    let blanks = JsonValuesTreatedAsMissing::default();
+    let read = T::deserialize(CoercingJsonDeserializer {
         value,
         ignored_values: &blanks,
     })?;
@@ -39,7 +39,7 @@ pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
     }
     // During the first pass, the types showed which texts count as missing values. In the second
     // pass these are left out, so that their fields get their defaults.
-    T::deserialize(CoercingDeserializer {
+    T::deserialize(CoercingJsonDeserializer {
         value,
         ignored_values: &blanks,
     })
@@ -47,9 +47,9 @@ pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
 
 /// Values that count as missing, found in the first pass. They are identified by their addresses.
 #[derive(Default)]
-struct IgnoredJsonValues(RefCell<HashSet<*const Value>>);
+struct JsonValuesTreatedAsMissing(RefCell<HashSet<*const Value>>);
 
-impl IgnoredJsonValues {
+impl JsonValuesTreatedAsMissing {
     fn add(&self, value: &Value) {
         self.0.borrow_mut().insert(std::ptr::from_ref(value));
     }
@@ -97,12 +97,12 @@ fn matches_field(written: &str, name: &str) -> bool {
 }
 
 #[derive(Clone, Copy)]
-struct CoercingDeserializer<'a> {
+struct CoercingJsonDeserializer<'a> {
     value: &'a Value,
-    ignored_values: &'a IgnoredJsonValues,
+    ignored_values: &'a JsonValuesTreatedAsMissing,
 }
 
-impl<'a> CoercingDeserializer<'a> {
+impl<'a> CoercingJsonDeserializer<'a> {
     fn of(self, value: &'a Value) -> Self {
         Self { value, ..self }
     }
@@ -200,7 +200,7 @@ macro_rules! numbers {
     };
 }
 
-impl<'de> de::Deserializer<'de> for CoercingDeserializer<'_> {
+impl<'de> de::Deserializer<'de> for CoercingJsonDeserializer<'_> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -322,7 +322,7 @@ impl<'de> de::Deserializer<'de> for CoercingDeserializer<'_> {
 }
 
 struct JsonArrayAccess<'a> {
-    parent: CoercingDeserializer<'a>,
+    parent: CoercingJsonDeserializer<'a>,
     items: std::slice::Iter<'a, Value>,
     /// Whether nulls are kept. They are if any type of value is accepted.
     keeps_nulls: bool,
@@ -344,13 +344,13 @@ impl<'de> de::SeqAccess<'de> for JsonArrayAccess<'_> {
 }
 
 struct JsonObjectAccess<'a> {
-    parent: CoercingDeserializer<'a>,
+    parent: CoercingJsonDeserializer<'a>,
     members: std::vec::IntoIter<(&'a str, &'a Value)>,
     current: Option<(&'a str, &'a Value)>,
 }
 
 impl<'a> JsonObjectAccess<'a> {
-    fn new(parent: CoercingDeserializer<'a>, members: Vec<(&'a str, &'a Value)>) -> Self {
+    fn new(parent: CoercingJsonDeserializer<'a>, members: Vec<(&'a str, &'a Value)>) -> Self {
         Self {
             parent,
             members: members.into_iter(),

@@ -141,7 +141,7 @@ fn hashes_are_those_of_java() {
 fn message_ids_are_upper_case_hex() {
     let id = MessageId {
         host: "127.0.0.15:11911".parse().unwrap(),
-        offset: 0x983E,
+        phy_offset: 0x983E,
     };
     assert_eq!(id.to_string(), "7F00000F00002E87000000000000983E");
     assert_eq!(MessageId::parse(&id.to_string().to_lowercase()), Some(id));

@@ -47,7 +47,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Reports whether the log has room. The caller does this with every tick.
     pub fn set_has_space(&mut self, room: bool) {
         if !room {
-            self.log_full_until_tick = self.ticks + FREE_SPACE_TICKS;
+            self.log_full_until_tick = self.ticks_since_start + FREE_SPACE_TICKS;
         }
         self.note_fitness();
     }
@@ -56,10 +56,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     pub fn ineligibility(&self) -> Option<LeaderIneligibility> {
         if self.is_stopping {
             Some(LeaderIneligibility::Retired)
-        } else if self.ticks < self.log_full_until_tick {
+        } else if self.ticks_since_start < self.log_full_until_tick {
             Some(LeaderIneligibility::NoRoom)
-        } else if self.ticks
-            >= self.persist_progress.1 + ticks_in(stall_timeout(self.election_timeout))
+        } else if self.ticks_since_start
+            >= self.last_persisted_index_and_tick.1 + ticks_in(stall_timeout(self.election_timeout))
         {
             Some(LeaderIneligibility::Stalled)
         } else {
@@ -71,37 +71,38 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     pub(super) fn may_lead(&self, id: u64) -> bool {
         self.active(id)
             && !self.recovering_peers.contains(&id)
-            && !self.ineligible_peers.contains(&id)
+            && !self.peers_ineligible_to_lead.contains(&id)
     }
 
     pub(super) fn watch_progress(&mut self) {
         let (persisted, last) = (self.log().persisted(), self.log().last_index());
-        if persisted >= last || persisted != self.persist_progress.0 {
-            self.persist_progress = (persisted, self.ticks);
+        if persisted >= last || persisted != self.last_persisted_index_and_tick.0 {
+            self.last_persisted_index_and_tick = (persisted, self.ticks_since_start);
         }
         self.note_fitness();
     }
 
     fn note_fitness(&mut self) {
-        match (self.ineligibility(), self.ineligible_since) {
+        match (self.ineligibility(), self.ineligible_to_lead_since_tick) {
             (Some(_), None) => {
-                self.ineligible_since = Some(self.ticks);
-                self.next_transfer_tick = self.ticks;
+                self.ineligible_to_lead_since_tick = Some(self.ticks_since_start);
+                self.next_leader_transfer_tick = self.ticks_since_start;
             }
-            (None, Some(_)) => self.ineligible_since = None,
+            (None, Some(_)) => self.ineligible_to_lead_since_tick = None,
             _ => {}
         }
     }
 
     /// Whether this member does not campaign although its election time-out has passed.
     pub(super) fn is_held_back(&self) -> bool {
-        let raft = &self.raw.raft;
+        let raft = &self.raw_node.raft;
         // A member campaigns only when its whole log is persisted.
         raft.raft_log.persisted < raft.raft_log.last_index()
             || match self.ineligibility() {
                 None => false,
                 Some(LeaderIneligibility::NoRoom) => {
-                    raft.election_elapsed + 1 < self.random_timeout_ticks + DISK_FULL_DELAY_TICKS
+                    raft.election_elapsed + 1
+                        < self.random_election_timeout_ticks + DISK_FULL_DELAY_TICKS
                 }
                 Some(LeaderIneligibility::Retired | LeaderIneligibility::Stalled) => true,
             }
@@ -110,19 +111,23 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Lets a leader step down that must not lead and could not transfer the leadership within an
     /// election time-out, if enough other members can elect one of themselves.
     pub(super) fn step_down_if_ineligible(&mut self) -> Result<(), RaftMemberError> {
-        let Some((_, since)) = self.leader_term_and_index.zip(self.ineligible_since) else {
+        let Some((_, since)) = self
+            .leader_term_and_first_index
+            .zip(self.ineligible_to_lead_since_tick)
+        else {
             return Ok(());
         };
         let voters = &self.conf().voters;
         let able = voters
             .iter()
             .filter(|&&id| id != self.id && self.may_lead(id));
-        if able.count() < raft::majority(voters.len()) || self.ticks < since + self.election_ticks()
+        if able.count() < raft::majority(voters.len())
+            || self.ticks_since_start < since + self.election_ticks()
         {
             return Ok(());
         }
-        let term = self.raw.raft.term;
-        self.raw.raft.become_follower(term, raft::INVALID_ID);
+        let term = self.raw_node.raft.term;
+        self.raw_node.raft.become_follower(term, raft::INVALID_ID);
         self.advance(None)
     }
 }

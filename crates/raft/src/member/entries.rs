@@ -9,7 +9,7 @@ use crate::message::{MAX_ENTRIES, RaftSnapshot};
 use crate::storage::to_entry;
 
 /// The entries, frames and snapshot of a message that are not yet in the log.
-pub(super) struct StagedRaftEntries<'a> {
+pub(super) struct ReceivedRaftEntries<'a> {
     pub(super) entries: &'a [RaftEntryDescriptor],
     pub(super) frames: &'a [u8],
     pub(super) snapshot: Option<&'a RaftSnapshot>,
@@ -18,7 +18,7 @@ pub(super) struct StagedRaftEntries<'a> {
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Takes the frames that the send path appended, and proposes them.
     pub fn propose_pending(&mut self) -> Result<(), RaftMemberError> {
-        if self.leader_term_and_index.is_none() {
+        if self.leader_term_and_first_index.is_none() {
             return Ok(());
         }
         self.propose_frames()?;
@@ -28,8 +28,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Proposes the frames that got an index, in batches of about one message each, so that the
     /// library holds no more than that.
     pub(super) fn propose_frames(&mut self) -> Result<(), RaftMemberError> {
-        let mut frames = std::mem::take(&mut self.frames_from_gate);
-        self.gate.take(&mut frames);
+        let mut frames = std::mem::take(&mut self.sequenced_entries_buffer);
+        self.proposal_sequencer.take(&mut frames);
         let mut rest = &frames[..];
         while let Some(first) = rest.first() {
             let mut bytes = 0;
@@ -37,41 +37,41 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 .iter()
                 .take(MAX_ENTRIES)
                 .take_while(|d| {
-                    bytes += u64::from(d.len);
+                    bytes += u64::from(d.frame_len);
                     bytes <= APPEND_BYTES
                 })
                 .count()
                 .max(1);
             let (piece, behind) = rest.split_at(fit);
             let leads = self
-                .leader_term_and_index
+                .leader_term_and_first_index
                 .is_some_and(|(term, _)| term == first.term);
             let mut proposal = Message::default();
             proposal.set_msg_type(MessageType::MsgPropose);
             proposal.from = self.id;
             proposal.set_entries(piece.iter().map(to_entry).collect::<Vec<_>>().into());
             if !leads
-                || self.raw.raft.raft_log.last_index() + 1 != first.index
-                || self.raw.raft.step(proposal).is_err()
+                || self.raw_node.raft.raft_log.last_index() + 1 != first.index
+                || self.raw_node.raft.step(proposal).is_err()
             {
                 // The library refused. These frames and all frames behind them never become
                 // entries.
-                self.gate.close(RaftProposalRejection::Paused);
+                self.proposal_sequencer.close(RaftProposalRejection::Paused);
                 self.drop_frames(rest)?;
-                if self.leader_term_and_index.is_some()
-                    && self.has_opened_gate
-                    && self.transfer.is_none()
+                if self.leader_term_and_first_index.is_some()
+                    && self.has_enabled_proposals
+                    && self.leader_transfer.is_none()
                 {
                     self.open_gate();
                 }
                 break;
             }
-            self.proposed.extend(piece);
+            self.entries_being_proposed.extend(piece);
             self.advance(None)?;
             rest = behind;
         }
         frames.clear();
-        self.frames_from_gate = frames;
+        self.sequenced_entries_buffer = frames;
         Ok(())
     }
 
@@ -81,8 +81,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         first: &[RaftEntryDescriptor],
     ) -> Result<(), RaftMemberError> {
         let mut behind = Vec::new();
-        self.gate.take(&mut behind);
-        let log = &mut self.raw.mut_store().log;
+        self.proposal_sequencer.take(&mut behind);
+        let log = &mut self.raw_node.mut_store().log;
         let mut from = None;
         for frame in first.iter().chain(&behind) {
             if frame.index == log.last_index() + 1 {
@@ -99,11 +99,11 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
     pub(super) fn report_truncation(&mut self, position: u64) {
         let cut = self
-            .out
+            .pending_actions
             .truncated_phy_offset
             .unwrap_or(u64::MAX)
             .min(position);
-        self.out.truncated_phy_offset = Some(cut);
+        self.pending_actions.truncated_phy_offset = Some(cut);
     }
 
     /// Writes new entries. On the leader their frames are in the log already; on a follower they
@@ -112,27 +112,27 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         &mut self,
         first: u64,
         entries: &[Entry],
-        staged: Option<StagedRaftEntries<'_>>,
+        staged: Option<ReceivedRaftEntries<'_>>,
     ) -> Result<(), RaftMemberError> {
-        let store = self.raw.mut_store();
+        let store = self.raw_node.mut_store();
         if first <= store.log.last_index() {
             let cut = store.log.entry(first);
             let cut = cut.ok_or(RaftMemberError::State("a replaced entry cannot be read"))?;
             store.log.truncate_from(first)?;
-            store.membership_indices.split_off(&first);
-            for record in &mut self.unpersisted_readies {
+            store.unapplied_conf_change_indices.split_off(&first);
+            for record in &mut self.unpersisted_ready_and_last_index {
                 record.1 = record.1.min(first - 1);
             }
-            self.pending_acks.retain(|m| m.index < first);
+            self.acks_awaiting_persist.retain(|m| m.index < first);
             self.report_truncation(cut.phy_offset);
         }
-        let store = self.raw.mut_store();
-        if self.leader_term_and_index.is_some() {
+        let store = self.raw_node.mut_store();
+        if self.leader_term_and_first_index.is_some() {
             for entry in entries {
                 let own = |log: &mut L, kind, payload: &[u8]| {
                     log.append_own(entry.index, entry.term, kind, payload)
                 };
-                match self.proposed.pop_front() {
+                match self.entries_being_proposed.pop_front() {
                     Some(frame) if frame.index == entry.index && frame.term == entry.term => {
                         store.log.adopt(&frame)?;
                     }
@@ -142,7 +142,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                     None => match self.pending_change.take() {
                         Some(change) if entry.get_entry_type() == EntryType::EntryConfChange => {
                             own(&mut store.log, RaftEntryKind::Change, &change.encode())?;
-                            store.membership_indices.insert(entry.index);
+                            store.unapplied_conf_change_indices.insert(entry.index);
                         }
                         _ => {
                             own(&mut store.log, RaftEntryKind::Empty, &[])?;
@@ -155,14 +155,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let staged = staged.ok_or(RaftMemberError::State("entries came from nowhere"))?;
         let mut rest = staged.frames;
         for d in staged.entries {
-            let (frame, behind) = rest.split_at(d.len as usize);
+            let (frame, behind) = rest.split_at(d.frame_len as usize);
             rest = behind;
             if d.index < first {
                 continue;
             }
             store.log.append(d, frame)?;
             if d.kind == RaftEntryKind::Change {
-                store.membership_indices.insert(d.index);
+                store.unapplied_conf_change_indices.insert(d.index);
             }
         }
         debug_assert_eq!(

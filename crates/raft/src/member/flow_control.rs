@@ -17,11 +17,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// again. A member that was frozen answers all heartbeats of that time at once.
     pub(super) fn step_heartbeat_response(&mut self, m: Message) -> Result<(), RaftMemberError> {
         let from = m.from;
-        if !self.awaited_heartbeats.remove(&from) {
+        if !self.peers_owing_heartbeat_response.remove(&from) {
             return Ok(());
         }
         // One more message must fit, because those in flight may all be lost.
-        self.raw.raft.adjust_max_inflight_msgs(from, MAX_INFLIGHT);
+        self.raw_node
+            .raft
+            .adjust_max_inflight_msgs(from, MAX_INFLIGHT);
         self.step_raft(m)?;
         self.limit_inflight(from);
         Ok(())
@@ -30,7 +32,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Sets how many messages may be in flight to a follower. The library counts messages, not
     /// bytes, and fills the whole window at once.
     pub(super) fn limit_inflight(&mut self, to: u64) {
-        let Some(next) = self.raw.raft.prs().get(to).map(|p| p.next_idx) else {
+        let Some(next) = self.raw_node.raft.prs().get(to).map(|p| p.next_idx) else {
             return;
         };
         let log = self.log();
@@ -44,6 +46,6 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         } else {
             MAX_INFLIGHT
         };
-        self.raw.raft.adjust_max_inflight_msgs(to, most);
+        self.raw_node.raft.adjust_max_inflight_msgs(to, most);
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType};
 
-use super::{MAX_LAG_ENTRIES, RaftMember, RaftMemberError, RaftRequestError};
+use super::{MAX_LAG_ENTRIES, RaftAdminRequestError, RaftMember, RaftMemberError};
 use crate::entry::{
     HardStateStore, MAX_ADDRESS, MAX_MEMBERS, Membership, RaftEntryLog, RaftMembershipChange,
 };
@@ -12,33 +12,36 @@ use crate::gate::RaftProposalRejection;
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Proposes one membership change and returns its index. The change is in force when
-    /// [`RaftOutput::membership`](super::RaftOutput::membership) reports it.
+    /// [`RaftPendingActions::new_membership`](super::RaftPendingActions::new_membership) reports
+    /// it.
     pub fn propose(
         &mut self,
         change: RaftMembershipChange,
-    ) -> Result<Result<u64, RaftRequestError>, RaftMemberError> {
+    ) -> Result<Result<u64, RaftAdminRequestError>, RaftMemberError> {
         if let Err(refused) = self.allowed(&change) {
             return Ok(Err(refused));
         }
         // Frames that have an index come before the change. The gate opens again behind it.
-        self.gate.close(RaftProposalRejection::Paused);
+        self.proposal_sequencer.close(RaftProposalRejection::Paused);
         self.propose_frames()?;
-        if self.leader_term_and_index.is_none() {
-            return Ok(Err(RaftRequestError::NotLeader));
+        if self.leader_term_and_first_index.is_none() {
+            return Ok(Err(RaftAdminRequestError::NotLeader));
         }
-        let index = self.raw.raft.raft_log.last_index() + 1;
+        let index = self.raw_node.raft.raft_log.last_index() + 1;
         let mut proposal = ConfChange::default();
         proposal.set_node_id(change.id());
         proposal.set_change_type(change_type(&change));
         self.pending_change = Some(change);
-        let proposed = self.raw.propose_conf_change(Vec::new(), proposal);
+        let proposed = self.raw_node.propose_conf_change(Vec::new(), proposal);
         self.advance(None)?;
         self.pending_change = None;
-        if self.leader_term_and_index.is_some() && self.has_opened_gate {
+        if self.leader_term_and_first_index.is_some() && self.has_enabled_proposals {
             self.open_gate();
         }
         self.follow_up()?;
-        Ok(proposed.map(|()| index).map_err(|_| RaftRequestError::Busy))
+        Ok(proposed
+            .map(|()| index)
+            .map_err(|_| RaftAdminRequestError::Busy))
     }
 
     pub(super) fn conf(&self) -> &Membership {
@@ -47,20 +50,20 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             learners: Vec::new(),
             addresses: BTreeMap::new(),
         };
-        self.raw
+        self.raw_node
             .store()
             .hard_state
             .conf()
             .map_or(&NOBODY, |(_, conf)| conf)
     }
 
-    fn allowed(&self, change: &RaftMembershipChange) -> Result<(), RaftRequestError> {
-        if self.leader_term_and_index.is_none() || !self.has_opened_gate {
-            return Err(RaftRequestError::NotLeader);
+    fn allowed(&self, change: &RaftMembershipChange) -> Result<(), RaftAdminRequestError> {
+        if self.leader_term_and_first_index.is_none() || !self.has_enabled_proposals {
+            return Err(RaftAdminRequestError::NotLeader);
         }
-        let raft = &self.raw.raft;
-        if self.transfer.is_some() || raft.has_pending_conf() {
-            return Err(RaftRequestError::Busy);
+        let raft = &self.raw_node.raft;
+        if self.leader_transfer.is_some() || raft.has_pending_conf() {
+            return Err(RaftAdminRequestError::Busy);
         }
         let conf = self.conf();
         let id = change.id();
@@ -69,23 +72,23 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             RaftMembershipChange::AddLearner { address, .. } => {
                 let room = next.voters.len() + next.learners.len() <= MAX_MEMBERS;
                 if conf.contains(id) || id == 0 || !room || address.len() > MAX_ADDRESS {
-                    return Err(RaftRequestError::Member(id));
+                    return Err(RaftAdminRequestError::Member(id));
                 }
             }
             RaftMembershipChange::Promote { .. } => {
                 let Some(progress) = raft.prs().get(id).filter(|_| conf.learners.contains(&id))
                 else {
-                    return Err(RaftRequestError::Member(id));
+                    return Err(RaftAdminRequestError::Member(id));
                 };
                 let lag = raft.raft_log.last_index().saturating_sub(progress.matched);
                 if lag > MAX_LAG_ENTRIES || !self.active(id) || self.recovering_peers.contains(&id)
                 {
-                    return Err(RaftRequestError::Lagging { id, lag });
+                    return Err(RaftAdminRequestError::Lagging { id, lag });
                 }
             }
             RaftMembershipChange::Remove { .. } => {
                 if !conf.contains(id) || id == self.id {
-                    return Err(RaftRequestError::Member(id));
+                    return Err(RaftAdminRequestError::Member(id));
                 }
                 let active = next
                     .voters
@@ -93,7 +96,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                     .filter(|&&v| v == self.id || self.active(v))
                     .count();
                 if active < raft::majority(next.voters.len()) {
-                    return Err(RaftRequestError::Quorum {
+                    return Err(RaftAdminRequestError::Quorum {
                         active,
                         voters: next.voters.len(),
                     });
@@ -111,7 +114,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         };
         for entry in committed {
             let known = self
-                .raw
+                .raw_node
                 .store()
                 .hard_state
                 .conf()
@@ -133,32 +136,32 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             let mut applied = ConfChange::default();
             applied.set_node_id(change.id());
             applied.set_change_type(change_type(&change));
-            self.raw.apply_conf_change(&applied)?;
+            self.raw_node.apply_conf_change(&applied)?;
             let next = self.conf().after(&change);
-            let store = self.raw.mut_store();
-            store.membership_indices.remove(&entry.index);
+            let store = self.raw_node.mut_store();
+            store.unapplied_conf_change_indices.remove(&entry.index);
             store
                 .hard_state
-                .memberships
+                .memberships_by_start_index
                 .push((entry.index, next.clone()));
             store.hard_state.commit = store.hard_state.commit.max(entry.index);
             if matches!(change, RaftMembershipChange::Remove { .. }) {
-                self.rejoined_sessions.remove(&change.id());
-                self.recovery_barriers.remove(&change.id());
+                self.rejoined_incarnation_by_peer.remove(&change.id());
+                self.catch_up_target_by_empty_peer.remove(&change.id());
                 self.recovering_peers.remove(&change.id());
             }
-            self.out.membership = Some(next);
+            self.pending_actions.new_membership = Some(next);
             self.save()?;
         }
-        self.raw.advance_apply_to(last.index);
-        if self.leader_term_and_index.is_some() && !self.conf().contains(self.id) {
+        self.raw_node.advance_apply_to(last.index);
+        if self.leader_term_and_first_index.is_some() && !self.conf().contains(self.id) {
             // An earlier leader proposed the removal of this one. The library would let it keep the
             // leadership without accepting proposals.
             if let Some(to) = self.successor() {
-                self.raw.raft.send_timeout_now(to);
+                self.raw_node.raft.send_timeout_now(to);
             }
-            let term = self.raw.raft.term;
-            self.raw.raft.become_follower(term, raft::INVALID_ID);
+            let term = self.raw_node.raft.term;
+            self.raw_node.raft.become_follower(term, raft::INVALID_ID);
         }
         Ok(())
     }

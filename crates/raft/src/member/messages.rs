@@ -6,7 +6,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::{APPEND_BYTES, RaftMember};
 use crate::entry::{
-    HardStateStore, MAX_MEMBERS, RaftEntryDescriptor, RaftEntryLog, RaftMemberRecoveryState,
+    HardStateStore, MAX_MEMBERS, RaftEntryDescriptor, RaftEntryLog, RaftMemberDataLossState,
 };
 use crate::message::{MAX_ENTRIES, RaftPeerMessage, RaftPeerMessageType, RaftSnapshot};
 use crate::storage::{to_conf_state, to_entry};
@@ -18,36 +18,38 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return false;
         }
         // The message is from an earlier session of the sender, whose log may have been longer.
-        let known = self.sessions.get(&m.from).copied().unwrap_or(0);
-        if m.session < known {
+        let known = self.incarnation_by_peer.get(&m.from).copied().unwrap_or(0);
+        if m.from_incarnation < known {
             return false;
         }
-        if self.sessions.len() < 4 * MAX_MEMBERS || known > 0 {
-            self.sessions.insert(m.from, m.session);
+        if self.incarnation_by_peer.len() < 4 * MAX_MEMBERS || known > 0 {
+            self.incarnation_by_peer.insert(m.from, m.from_incarnation);
         }
         if self.conf().contains(m.from) {
-            self.last_heard_ticks.insert(m.from, self.ticks);
+            self.last_heard_tick_by_peer
+                .insert(m.from, self.ticks_since_start);
         }
-        if m.is_recovering && self.conf().contains(m.from) {
+        if m.is_sender_recovering && self.conf().contains(m.from) {
             self.recovering_peers.insert(m.from);
         } else {
             self.recovering_peers.remove(&m.from);
         }
-        if m.is_ineligible && self.conf().contains(m.from) {
-            self.ineligible_peers.insert(m.from);
+        if m.is_sender_ineligible_to_lead && self.conf().contains(m.from) {
+            self.peers_ineligible_to_lead.insert(m.from);
         } else {
-            self.ineligible_peers.remove(&m.from);
+            self.peers_ineligible_to_lead.remove(&m.from);
         }
         // Followers learn the commit index with the next entries or the next heartbeat, which
         // halves the number of messages. Members that may not acknowledge take it from entries
         // only.
-        self.raw.skip_bcast_commit(self.recovering_peers.is_empty());
-        let raft = &self.raw.raft;
+        self.raw_node
+            .skip_bcast_commit(self.recovering_peers.is_empty());
+        let raft = &self.raw_node.raft;
         let log = &raft.raft_log;
         let (last, committed) = (log.last_index(), log.committed);
         match m.kind {
             RaftPeerMessageType::Append => {
-                if !self.knows_log_base || m.log_term > m.term {
+                if !self.knows_log_start || m.log_term > m.term {
                     return false;
                 }
                 // A leader has every entry that is committed here, so the terms of its log are not
@@ -57,7 +59,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 }
                 let mut rest = frames;
                 let whole = m.entries.iter().all(|e| {
-                    let (frame, behind) = rest.split_at(e.len as usize);
+                    let (frame, behind) = rest.split_at(e.frame_len as usize);
                     rest = behind;
                     self.log().verify(e, frame)
                 });
@@ -74,8 +76,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             RaftPeerMessageType::AppendResponse => m.index <= last && m.reject_hint <= last,
             RaftPeerMessageType::Snapshot => m.snapshot.as_ref().is_some_and(|s| {
                 !s.membership.voters.is_empty()
-                    && s.base.term <= m.term
-                    && (s.base.index == 0) == (s.base.term == 0)
+                    && s.compaction_point.term <= m.term
+                    && (s.compaction_point.index == 0) == (s.compaction_point.term == 0)
             }),
             RaftPeerMessageType::TimeoutNow => {
                 m.from == raft.leader_id
@@ -87,8 +89,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             // A member that has forgotten its votes grants one only to a request that was sent in
             // this session. An older request may be older than a vote that it has forgotten.
             RaftPeerMessageType::Vote
-                if self.standing() == RaftMemberRecoveryState::Empty
-                    && m.to_session != self.session() =>
+                if self.standing() == RaftMemberDataLossState::Empty
+                    && m.to_incarnation != self.session() =>
             {
                 false
             }
@@ -102,7 +104,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Whether a leader lacks an entry that is committed here. No correct group has such a leader.
     /// The library would not notice, and tell the leader that the logs are equal up to there.
     pub(super) fn contradicts(&self, m: &RaftPeerMessage) -> bool {
-        let raft = &self.raw.raft;
+        let raft = &self.raw_node.raft;
         let term = self.log().term(m.index);
         m.term >= raft.term
             && m.index <= raft.raft_log.committed
@@ -127,17 +129,20 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         match kind {
             RaftPeerMessageType::Append => return self.send_entries(ours, &m.entries),
             RaftPeerMessageType::Snapshot => {
-                let store = self.raw.store();
+                let store = self.raw_node.store();
                 let base = store.log.base();
                 let conf = store.hard_state.conf_at(base.index).cloned();
                 // The snapshot is one small message. If it is lost, the next probe shows that.
-                self.raw.report_snapshot(m.to, SnapshotStatus::Finish);
+                self.raw_node.report_snapshot(m.to, SnapshotStatus::Finish);
                 let Some(membership) =
                     conf.filter(|_| base.index == m.get_snapshot().get_metadata().index)
                 else {
                     return;
                 };
-                ours.snapshot = Some(Box::new(RaftSnapshot { base, membership }));
+                ours.snapshot = Some(Box::new(RaftSnapshot {
+                    compaction_point: base,
+                    membership,
+                }));
             }
             RaftPeerMessageType::RejoinResponse => {
                 if let Some(entry) = m.take_entries().first() {
@@ -145,18 +150,18 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 }
             }
             RaftPeerMessageType::Vote | RaftPeerMessageType::PreVote
-                if !self.knows_log_base && self.log().last_index() > 0 =>
+                if !self.knows_log_start && self.log().last_index() > 0 =>
             {
                 return;
             }
             RaftPeerMessageType::VoteResponse if !m.reject => {
-                self.granted_vote = Some((m.term, m.to))
+                self.granted_vote_term_and_candidate = Some((m.term, m.to))
             }
             RaftPeerMessageType::Heartbeat => {
-                self.awaited_heartbeats.insert(m.to);
+                self.peers_owing_heartbeat_response.insert(m.to);
             }
             RaftPeerMessageType::HeartbeatResponse
-                if self.standing() == RaftMemberRecoveryState::Empty =>
+                if self.standing() == RaftMemberDataLossState::Empty =>
             {
                 ours.context.clear()
             }
@@ -164,10 +169,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 if !self.sound() {
                     // A member that may have lost entries may acknowledge only entries that are
                     // committed already.
-                    ours.index = ours.index.min(self.raw.raft.raft_log.committed);
+                    ours.index = ours.index.min(self.raw_node.raft.raft_log.committed);
                 }
                 if ours.index > self.log().persisted() {
-                    self.pending_acks.push_back(ours);
+                    self.acks_awaiting_persist.push_back(ours);
                     return;
                 }
             }
@@ -190,13 +195,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 // The entry was cut or compacted in the meantime; the library asks again.
                 break;
             };
-            bytes += u64::from(d.len);
+            bytes += u64::from(d.frame_len);
             if !now.entries.is_empty() && (bytes > APPEND_BYTES || now.entries.len() == MAX_ENTRIES)
             {
                 let mut next = head.clone();
                 (next.index, next.log_term) =
                     (d.index - 1, now.entries.last().map_or(0, |e| e.term));
-                bytes = u64::from(d.len);
+                bytes = u64::from(d.frame_len);
                 let full = std::mem::replace(&mut now, next);
                 self.send(full);
             }
@@ -208,8 +213,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 
     pub(super) fn send(&mut self, mut m: RaftPeerMessage) {
-        let is_ineligible = self.ineligible_since.is_some();
-        let hard = &self.raw.store().hard_state;
+        let is_ineligible = self.ineligible_to_lead_since_tick.is_some();
+        let hard = &self.raw_node.store().hard_state;
         let is_saved = |vote| hard.term > m.term || (hard.term, hard.vote) == (m.term, vote);
         match m.kind {
             RaftPeerMessageType::Vote => debug_assert!(is_saved(self.id)),
@@ -221,14 +226,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             }
             _ => {}
         }
-        m.session = hard.session;
-        m.to_session = self.sessions.get(&m.to).copied().unwrap_or(0);
-        m.is_recovering = hard.recovery_state != RaftMemberRecoveryState::Recovered;
-        m.started_empty = hard.recovery_state == RaftMemberRecoveryState::Empty;
-        m.is_ineligible = is_ineligible;
-        m.elected_unanimously =
-            self.leader_term_and_index.is_some() && self.unanimous_term == Some(self.raw.raft.term);
-        self.out.messages.push(m);
+        m.from_incarnation = hard.incarnation;
+        m.to_incarnation = self.incarnation_by_peer.get(&m.to).copied().unwrap_or(0);
+        m.is_sender_recovering = hard.data_loss_state != RaftMemberDataLossState::Recovered;
+        m.sender_started_with_empty_disk = hard.data_loss_state == RaftMemberDataLossState::Empty;
+        m.is_sender_ineligible_to_lead = is_ineligible;
+        m.elected_unanimously = self.leader_term_and_first_index.is_some()
+            && self.unanimous_election_term == Some(self.raw_node.raft.term);
+        self.pending_actions.messages.push(m);
     }
 }
 
@@ -284,8 +289,8 @@ pub(super) fn to_raft(
     }
     if let Some(snapshot) = snapshot {
         let metadata = to.mut_snapshot().mut_metadata();
-        metadata.index = snapshot.base.index;
-        metadata.term = snapshot.base.term;
+        metadata.index = snapshot.compaction_point.index;
+        metadata.term = snapshot.compaction_point.term;
         let mut conf = to_conf_state(&snapshot.membership);
         if !snapshot.membership.contains(m.to) {
             // The receiver was added behind the beginning of the log, and will read that entry.

@@ -1,6 +1,6 @@
 //! Leadership transfer.
 
-use super::{MAX_LAG_ENTRIES, RaftMember, RaftRequestError};
+use super::{MAX_LAG_ENTRIES, RaftAdminRequestError, RaftMember};
 use crate::entry::{HardStateStore, RaftEntryLog};
 use crate::gate::RaftProposalRejection;
 
@@ -21,34 +21,34 @@ pub(super) enum LeaderTransferState {
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Transfers the leadership: closes the gate, waits until all entries are committed, and asks
     /// the other member to take over. The wait is given up after a quarter of the election
-    /// time-out, the takeover after half of it. [`RaftOutput::role`](super::RaftOutput::role)
-    /// reports that it is complete.
-    pub fn transfer(&mut self, to: u64) -> Result<(), RaftRequestError> {
-        if self.leader_term_and_index.is_none() || !self.has_opened_gate {
-            return Err(RaftRequestError::NotLeader);
+    /// time-out, the takeover after half of it.
+    /// [`RaftPendingActions::new_role`](super::RaftPendingActions::new_role) reports that it is complete.
+    pub fn transfer(&mut self, to: u64) -> Result<(), RaftAdminRequestError> {
+        if self.leader_term_and_first_index.is_none() || !self.has_enabled_proposals {
+            return Err(RaftAdminRequestError::NotLeader);
         }
-        if self.transfer.is_some() {
-            return Err(RaftRequestError::Busy);
+        if self.leader_transfer.is_some() {
+            return Err(RaftAdminRequestError::Busy);
         }
-        let raft = &self.raw.raft;
+        let raft = &self.raw_node.raft;
         let progress = raft
             .prs()
             .get(to)
             .filter(|_| raft.prs().conf().voters().contains(to) && to != self.id);
         let Some(progress) = progress else {
-            return Err(RaftRequestError::Member(to));
+            return Err(RaftAdminRequestError::Member(to));
         };
-        if self.ineligible_peers.contains(&to) {
-            return Err(RaftRequestError::Unfit(to));
+        if self.peers_ineligible_to_lead.contains(&to) {
+            return Err(RaftAdminRequestError::Unfit(to));
         }
         let lag = raft.raft_log.last_index() - progress.matched;
         if !self.active(to) || lag > MAX_LAG_ENTRIES || self.recovering_peers.contains(&to) {
-            return Err(RaftRequestError::Lagging { id: to, lag });
+            return Err(RaftAdminRequestError::Lagging { id: to, lag });
         }
-        self.gate.close(RaftProposalRejection::Paused);
-        self.transfer = Some(LeaderTransferState::Draining {
+        self.proposal_sequencer.close(RaftProposalRejection::Paused);
+        self.leader_transfer = Some(LeaderTransferState::Draining {
             to,
-            until: self.ticks + self.drain_ticks(),
+            until: self.ticks_since_start + self.drain_ticks(),
         });
         Ok(())
     }
@@ -67,7 +67,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// The member that should take over if there is no other reason to choose: the one with the
     /// most entries, and of several the preferred one.
     pub fn successor(&self) -> Option<u64> {
-        let raft = &self.raw.raft;
+        let raft = &self.raw_node.raft;
         let voters = raft.prs().conf().voters();
         raft.prs()
             .iter()
@@ -79,16 +79,16 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// The member to which a leader offers the leadership by itself: the preferred leader, or any
     /// successor if this member must not lead.
     pub(super) fn transferee(&self) -> Option<u64> {
-        match self.ineligible_since {
+        match self.ineligible_to_lead_since_tick {
             Some(_) => self.successor(),
             None => self.preferred_leader.filter(|&to| to != self.id),
         }
     }
 
     pub(super) fn end_transfer(&mut self) {
-        self.transfer = None;
-        self.raw.raft.abort_leader_transfer();
-        if self.has_opened_gate {
+        self.leader_transfer = None;
+        self.raw_node.raft.abort_leader_transfer();
+        if self.has_enabled_proposals {
             self.open_gate();
         }
     }

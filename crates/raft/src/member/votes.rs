@@ -22,8 +22,8 @@ const LOST_TICKS: u64 = 5;
 pub(super) struct VoteTally {
     term: u64,
     kind: Option<RaftPeerMessageType>,
-    granted: BTreeSet<u64>,
-    withheld: Vec<Message>,
+    granted_by: BTreeSet<u64>,
+    deferred_vote_responses: Vec<Message>,
 }
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
@@ -32,14 +32,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     pub fn peer_lost(&mut self, id: u64) {
         let jitter = 1 + self.random() % LOST_TICKS;
         let election_ticks = self.election_ticks() as usize;
-        let raft = &mut self.raw.raft;
+        let raft = &mut self.raw_node.raft;
         if raft.state == StateRole::Leader {
-            self.raw.report_unreachable(id);
-            self.last_heard_ticks.remove(&id);
+            self.raw_node.report_unreachable(id);
+            self.last_heard_tick_by_peer.remove(&id);
         } else if raft.leader_id == id && raft.election_elapsed < election_ticks {
             raft.election_elapsed = election_ticks;
-            self.random_timeout_ticks = election_ticks + jitter as usize;
-            raft.set_randomized_election_timeout(self.random_timeout_ticks);
+            self.random_election_timeout_ticks = election_ticks + jitter as usize;
+            raft.set_randomized_election_timeout(self.random_election_timeout_ticks);
         }
     }
 
@@ -50,30 +50,31 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// elapsed.
     pub(super) fn randomize_election_timeout(&mut self, fired: bool) {
         let election_ticks = self.election_ticks() as usize;
-        let raft = &self.raw.raft;
+        let raft = &self.raw_node.raft;
         let now = (raft.term, raft.state, raft.leader_id);
-        if fired || now != self.timeout_drawn_for {
-            self.timeout_drawn_for = now;
+        if fired || now != self.state_at_last_timeout_draw {
+            self.state_at_last_timeout_draw = now;
             let seeks = now.2 == raft::INVALID_ID;
             let spread = if seeks {
                 LEADERLESS_ELECTION_TICKS
             } else {
                 election_ticks
             };
-            self.random_timeout_ticks = election_ticks + (self.random() % spread as u64) as usize;
+            self.random_election_timeout_ticks =
+                election_ticks + (self.random() % spread as u64) as usize;
             if seeks {
-                self.raw.raft.election_elapsed = election_ticks - LEADERLESS_ELECTION_TICKS;
+                self.raw_node.raft.election_elapsed = election_ticks - LEADERLESS_ELECTION_TICKS;
             }
         }
-        self.raw
+        self.raw_node
             .raft
-            .set_randomized_election_timeout(self.random_timeout_ticks);
+            .set_randomized_election_timeout(self.random_election_timeout_ticks);
     }
 
     /// Counts a granted vote. It counts at once if both members may vote and acknowledge. Otherwise
     /// it counts when all voters have granted theirs.
     pub(super) fn count_vote(&mut self, m: RaftPeerMessage) -> Result<(), RaftMemberError> {
-        let raft = &self.raw.raft;
+        let raft = &self.raw_node.raft;
         // A pre-vote is for the next term.
         let current = match m.kind {
             RaftPeerMessageType::PreVoteResponse => {
@@ -96,23 +97,23 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 ..VoteTally::default()
             };
         }
-        let counts = self.sound() && !m.is_recovering;
-        self.votes.granted.insert(m.from);
+        let counts = self.sound() && !m.is_sender_recovering;
+        self.votes.granted_by.insert(m.from);
         let all = raft
             .prs()
             .conf()
             .voters()
             .ids()
             .iter()
-            .all(|id| id == self.id || self.votes.granted.contains(&id));
+            .all(|id| id == self.id || self.votes.granted_by.contains(&id));
         let (kind, term) = (m.kind, m.term);
         let m = to_raft(m, &[], None);
         if all && kind == RaftPeerMessageType::VoteResponse {
-            self.unanimous_term = Some(term);
+            self.unanimous_election_term = Some(term);
         }
         if counts || all {
             let withheld = if all {
-                std::mem::take(&mut self.votes.withheld)
+                std::mem::take(&mut self.votes.deferred_vote_responses)
             } else {
                 Vec::new()
             };
@@ -120,7 +121,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 self.step_raft(m)?;
             }
         } else {
-            self.votes.withheld.push(m);
+            self.votes.deferred_vote_responses.push(m);
         }
         Ok(())
     }
@@ -134,12 +135,12 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             .iter()
             .filter(|id| !self.recovering_peers.contains(id))
             .count();
-        if self.leader_term_and_index.is_none() || sure >= raft::majority(voters.len()) {
-            self.last_quorum_tick = self.ticks;
-        } else if self.ticks >= self.last_quorum_tick + UNRECOVERED_TICKS {
-            self.last_quorum_tick = self.ticks;
-            let term = self.raw.raft.term;
-            self.raw.raft.become_follower(term, raft::INVALID_ID);
+        if self.leader_term_and_first_index.is_none() || sure >= raft::majority(voters.len()) {
+            self.last_quorum_tick = self.ticks_since_start;
+        } else if self.ticks_since_start >= self.last_quorum_tick + UNRECOVERED_TICKS {
+            self.last_quorum_tick = self.ticks_since_start;
+            let term = self.raw_node.raft.term;
+            self.raw_node.raft.become_follower(term, raft::INVALID_ID);
             self.advance(None)?;
         }
         Ok(())

@@ -19,7 +19,7 @@ const READ_BUFFER_BUSY: usize = 128 * 1024;
 
 /// The read buffer of a connection. A frame that does not fit gets memory for all of its length at
 /// once, so that a frame that was begun can always be finished.
-pub(super) struct InputBuffer {
+pub(super) struct ConnectionReadBuffer {
     /// It begins with a frame, and is never advanced: its capacity is the size of its allocation.
     pub(super) bytes: BytesMut,
     /// `None` while the buffer is small.
@@ -29,7 +29,7 @@ pub(super) struct InputBuffer {
     large_response_forward_permit: LargeResponseForwardPermit,
 }
 
-/// See [`super::ServerConfig::relay_pool`].
+/// See [`super::ServerConfig::forwarded_response_pool`].
 #[derive(Clone)]
 struct ForwardedResponseMemoryBudget {
     pool: MemoryPool,
@@ -55,7 +55,7 @@ impl AsRef<[u8]> for ForwardedResponseFrame {
     }
 }
 
-impl InputBuffer {
+impl ConnectionReadBuffer {
     pub(super) fn new(relay_pool: Option<MemoryPool>) -> Self {
         Self {
             bytes: BytesMut::with_capacity(READ_BUFFER),
@@ -137,7 +137,8 @@ impl InputBuffer {
         }
     }
 
-    /// Leaves the queue for memory, because [`InputBuffer::poll_grow`] is not called for a while.
+    /// Leaves the queue for memory, because [`ConnectionReadBuffer::poll_grow`] is not called for a
+    /// while.
     pub(super) fn stop_waiting(&mut self) {
         self.pending_reservation = None;
     }

@@ -9,31 +9,31 @@ use super::MAX_RETAINED_BUFFER;
 
 /// Finished parts, and behind them a buffer to which frames are appended. While the peer takes each
 /// write in full, there is only the buffer, and it is reused.
-pub(super) struct OutputQueue {
+pub(super) struct ConnectionWriteQueue {
     /// Each is counted until it is dropped.
-    parts: VecDeque<Bytes>,
-    parts_len: usize,
+    finished_chunks: VecDeque<Bytes>,
+    finished_chunk_bytes: usize,
     /// It is never advanced, so its capacity is the size of its allocation.
     pub(super) tail: BytesMut,
     /// The capacity of `tail` when it was last counted.
-    counted_capacity: usize,
+    accounted_tail_capacity: usize,
     memory: MemoryReservation,
 }
 
-impl OutputQueue {
+impl ConnectionWriteQueue {
     pub(super) fn new(pool: &MemoryPool) -> Self {
         Self {
-            parts: VecDeque::new(),
-            parts_len: 0,
+            finished_chunks: VecDeque::new(),
+            finished_chunk_bytes: 0,
             tail: BytesMut::new(),
-            counted_capacity: 0,
+            accounted_tail_capacity: 0,
             memory: pool.charge(0),
         }
     }
 
     #[inline]
     pub(super) fn len(&self) -> usize {
-        self.parts_len + self.tail.len()
+        self.finished_chunk_bytes + self.tail.len()
     }
 
     #[inline]
@@ -43,21 +43,21 @@ impl OutputQueue {
 
     #[inline]
     pub(super) fn holds_memory(&self) -> bool {
-        self.parts_len + self.memory.bytes() > 0
+        self.finished_chunk_bytes + self.memory.bytes() > 0
     }
 
     /// The bytes to send next.
     #[inline]
     pub(super) fn front(&self) -> &[u8] {
-        self.parts.front().map_or(&self.tail, |part| part)
+        self.finished_chunks.front().map_or(&self.tail, |part| part)
     }
 
-    /// Removes bytes of [`OutputQueue::front`].
+    /// Removes bytes of [`ConnectionWriteQueue::front`].
     #[inline]
     pub(super) fn advance(&mut self, count: usize) {
-        if self.parts_len == 0 && count == self.tail.len() {
+        if self.finished_chunk_bytes == 0 && count == self.tail.len() {
             self.tail.clear();
-            if self.counted_capacity > SMALL_BYTES {
+            if self.accounted_tail_capacity > SMALL_BYTES {
                 self.recount();
             }
         } else {
@@ -66,14 +66,14 @@ impl OutputQueue {
     }
 
     fn advance_part(&mut self, count: usize) {
-        if self.parts.is_empty() {
+        if self.finished_chunks.is_empty() {
             self.seal();
         }
-        self.parts_len -= count;
-        if let Some(part) = self.parts.front_mut() {
+        self.finished_chunk_bytes -= count;
+        if let Some(part) = self.finished_chunks.front_mut() {
             part.advance(count);
             if part.is_empty() {
-                self.parts.pop_front();
+                self.finished_chunks.pop_front();
             }
         }
     }
@@ -81,7 +81,7 @@ impl OutputQueue {
     /// Call it after `tail` was written to.
     #[inline]
     pub(super) fn count(&mut self) {
-        if self.tail.capacity() != self.counted_capacity {
+        if self.tail.capacity() != self.accounted_tail_capacity {
             self.recount();
         }
     }
@@ -93,10 +93,13 @@ impl OutputQueue {
         {
             self.tail = BytesMut::new();
         }
-        self.counted_capacity = self.tail.capacity();
-        let is_small = self.counted_capacity <= SMALL_BYTES;
-        self.memory
-            .resize(if is_small { 0 } else { self.counted_capacity });
+        self.accounted_tail_capacity = self.tail.capacity();
+        let is_small = self.accounted_tail_capacity <= SMALL_BYTES;
+        self.memory.resize(if is_small {
+            0
+        } else {
+            self.accounted_tail_capacity
+        });
     }
 
     /// Frees the buffer if it is empty and counted.
@@ -111,8 +114,8 @@ impl OutputQueue {
     pub(super) fn push(&mut self, part: Bytes) {
         self.seal();
         if !part.is_empty() {
-            self.parts_len += part.len();
-            self.parts.push_back(part);
+            self.finished_chunk_bytes += part.len();
+            self.finished_chunks.push_back(part);
         }
     }
 
@@ -121,9 +124,9 @@ impl OutputQueue {
         if !self.tail.is_empty() {
             let tail = std::mem::take(&mut self.tail);
             self.recount();
-            self.parts_len += tail.len();
+            self.finished_chunk_bytes += tail.len();
             let memory = self.memory.pool().charge(tail.capacity());
-            self.parts.push_back(memory.attach(tail));
+            self.finished_chunks.push_back(memory.attach(tail));
         }
     }
 
@@ -132,11 +135,14 @@ impl OutputQueue {
         if self.is_empty() {
             return std::mem::swap(self, other);
         }
-        if other.counted_capacity > SMALL_BYTES {
+        if other.accounted_tail_capacity > SMALL_BYTES {
             other.seal();
         }
-        other.parts_len = 0;
-        other.parts.drain(..).for_each(|part| self.push(part));
+        other.finished_chunk_bytes = 0;
+        other
+            .finished_chunks
+            .drain(..)
+            .for_each(|part| self.push(part));
         self.tail.extend_from_slice(&other.tail);
         other.tail.clear();
         self.count();
@@ -150,7 +156,7 @@ impl OutputQueue {
     /// Removes everything, and returns it in one piece.
     pub(super) fn take(&mut self) -> BytesMut {
         let mut all = BytesMut::with_capacity(self.len());
-        all.extend(self.parts.drain(..));
+        all.extend(self.finished_chunks.drain(..));
         all.extend_from_slice(&self.tail);
         self.clear();
         all

@@ -21,7 +21,7 @@ const DEFAULT_BUDGET_BYTES: usize = 256 << 20;
 pub struct ServerConfig {
     /// Largest value of a frame's length field; a longer frame closes its connection. Default: 16
     /// MiB, upstream's limit.
-    pub max_frame: usize,
+    pub max_frame_bytes: usize,
     /// Limit of open connections; a further one replaces the oldest whose peer has not identified
     /// itself, or is closed at once. Default: 10,000.
     pub max_connections: usize,
@@ -34,14 +34,14 @@ pub struct ServerConfig {
     /// For a connection whose responses are passed on, see [`Connection::relay`]: a long frame waits
     /// for memory of this pool before it is read, and the body of a response keeps that memory.
     /// Default: none.
-    pub relay_pool: Option<MemoryPool>,
+    pub forwarded_response_pool: Option<MemoryPool>,
     /// Whether peers identify themselves by a certificate or through
     /// [`Connection::set_identified`]. Otherwise any request does it. Default: false.
-    pub authenticates: bool,
+    pub requires_authentication: bool,
     /// If there is more unsent output, the task stops reading from the connection. Default: 1 MiB.
-    pub outbox_limit: usize,
+    pub outbox_backpressure_bytes: usize,
     /// If there is more unsent output, the connection is closed. Default: 64 MiB.
-    pub outbox_hard_limit: usize,
+    pub outbox_hard_limit_bytes: usize,
     /// How long queued output is still written after a shutdown was requested. Default: 1 s.
     pub shutdown_linger: Duration,
     /// Certificates, if connections with TLS are accepted. Default: none.
@@ -55,14 +55,14 @@ pub struct ServerConfig {
 impl Default for ServerConfig {
     fn default() -> Self {
         Self {
-            max_frame: MAX_FRAME,
+            max_frame_bytes: MAX_FRAME,
             max_connections: 10_000,
             idle_timeout: Duration::from_secs(120),
             memory: MemoryBudget::new(DEFAULT_BUDGET_BYTES),
-            relay_pool: None,
-            authenticates: false,
-            outbox_limit: 1024 * 1024,
-            outbox_hard_limit: 64 * 1024 * 1024,
+            forwarded_response_pool: None,
+            requires_authentication: false,
+            outbox_backpressure_bytes: 1024 * 1024,
+            outbox_hard_limit_bytes: 64 * 1024 * 1024,
             shutdown_linger: Duration::from_secs(1),
             tls: None,
             proxy_protocol: None,

@@ -346,9 +346,9 @@ async fn a_request_that_is_deferred_for_long_loses_its_memory_only_if_others_wai
 #[tokio::test(start_paused = true)]
 async fn unauthenticated_peers_take_no_memory_from_the_others() {
     let (memory, mut config) = small_budget();
-    config.authenticates = true;
+    config.requires_authentication = true;
     let _holder = begun_frame(&config, 3 * MIB).await;
-    until(|| memory.unadmitted_requests.is_exhausted()).await;
+    until(|| memory.pre_admission_requests.is_exhausted()).await;
     let mut known = rig(config, 1 << 16);
     known.connection.set_identified();
     echo(&mut known.peer, 2 * MIB).await;
@@ -423,7 +423,7 @@ async fn at_the_limit_a_connection_replaces_one_that_has_said_nothing() {
 #[tokio::test]
 async fn a_peer_that_does_not_read_is_not_read_from() {
     let config = ServerConfig {
-        outbox_limit: 4 * BIG_RESPONSE,
+        outbox_backpressure_bytes: 4 * BIG_RESPONSE,
         ..ServerConfig::default()
     };
     let mut rig = rig(config, 1 << 14);
@@ -459,7 +459,7 @@ async fn a_peer_that_does_not_read_is_not_read_from() {
 #[tokio::test]
 async fn a_peer_that_takes_nothing_is_given_up() {
     let config = ServerConfig {
-        outbox_hard_limit: 1 << 20,
+        outbox_hard_limit_bytes: 1 << 20,
         ..ServerConfig::default()
     };
     let rig = rig(config, 16);
@@ -663,7 +663,7 @@ async fn frames_of_other_threads_go_past_a_parked_task_and_stay_whole() {
     let shared = Arc::new(StateSharedByConnections::default());
     let config = ServerConfig::default();
     let connection = Connection::new(address, address, &config, Arc::clone(&shared), None);
-    let socket = SplitSocket::new(stream.into(), &connection);
+    let socket = TcpSocketHalves::new(stream.into(), &connection);
     let task = tokio::spawn({
         let (service, connection) = (Arc::clone(&service), Arc::clone(&connection));
         async move { run(&connection, socket, &config, &*service).await }
@@ -678,7 +678,7 @@ async fn frames_of_other_threads_go_past_a_parked_task_and_stay_whole() {
         tokio::task::yield_now().await;
     }
     assert!(connection.send(&request(LATER, 2, b"past")));
-    assert!(connection.outbox.lock().has_direct_write);
+    assert!(connection.outbox.lock().was_written_by_other_thread);
     assert_eq!(read_frame(&mut peer).await.opaque, 2);
 
     // Several threads send more than the socket accepts, while the task answers other requests.
@@ -773,7 +773,7 @@ async fn a_deferred_request_keeps_its_place_and_its_wait_is_no_idle_time() {
 async fn relayed_responses_keep_their_memory_and_large_ones_are_read_in_turn() {
     let pool = MemoryPool::new(8 << 20);
     let config = ServerConfig {
-        relay_pool: Some(pool.clone()),
+        forwarded_response_pool: Some(pool.clone()),
         ..ServerConfig::default()
     };
     let address = SocketAddr::from(([127, 0, 0, 1], 1));

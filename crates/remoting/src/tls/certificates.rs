@@ -23,7 +23,7 @@ use tokio_rustls::rustls::{
 };
 
 use super::settings::{ClientAuth, TlsCertificateSettings, TlsSettings, TlsSetupError};
-use super::{LoadedTlsConfig, PemBundle, encrypted_key};
+use super::{ClientTlsPemBundle, LoadedTlsConfig, encrypted_key};
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
@@ -58,13 +58,13 @@ pub(super) fn server(
 ) -> Result<LoadedTlsConfig<ServerConfig>, TlsSetupError> {
     match settings.client_auth {
         // Other servers are known by their certificates on this port, too.
-        ClientAuth::None | ClientAuth::Optional if settings.peer_auth => {
+        ClientAuth::None | ClientAuth::Optional if settings.requires_cert_from_servers => {
             server_for(settings, ClientAuth::Optional, true)
         }
         asked => server_for(
             settings,
             asked,
-            settings.server.verifies_peer || settings.peer_auth,
+            settings.server.verifies_peer || settings.requires_cert_from_servers,
         ),
     }
 }
@@ -103,13 +103,13 @@ fn server_for(
         asked if verifies => {
             let path = settings
                 .server
-                .trust
+                .trusted_ca_file
                 .as_ref()
                 .ok_or(TlsSetupError::Missing(
-                    SERVER_KEYS.trust,
+                    SERVER_KEYS.trusted_ca,
                     "tls.server.authClient=true or tls.server.authPeers=true",
                 ))?;
-            let roots = roots(path, settings.server.extra_trust.as_ref())?;
+            let roots = roots(path, settings.server.extra_trusted_ca_file.as_ref())?;
             let of_servers = WebPkiServerVerifier::builder_with_provider(
                 Arc::clone(&roots),
                 Arc::clone(&provider),
@@ -133,8 +133,8 @@ fn server_for(
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(LoadedTlsConfig {
         config: Arc::new(config),
-        not_after: expires,
-        server_verifier,
+        certificate_expiry_unix_secs: expires,
+        peer_server_cert_verifier: server_verifier,
     })
 }
 
@@ -159,14 +159,14 @@ pub(super) fn client(
     let trust = if settings.client.verifies_peer {
         let path = settings
             .client
-            .trust
+            .trusted_ca_file
             .as_ref()
             .ok_or(TlsSetupError::Missing(
-                CLIENT_KEYS.trust,
+                CLIENT_KEYS.trusted_ca,
                 "tls.client.authServer=true",
             ))?;
         Some((
-            roots(path, settings.client.extra_trust.as_ref())?,
+            roots(path, settings.client.extra_trusted_ca_file.as_ref())?,
             path.as_path(),
         ))
     } else {
@@ -177,7 +177,7 @@ pub(super) fn client(
 
 /// The same without files: the texts are in PEM format.
 pub(super) fn client_from_pem(
-    texts: &PemBundle,
+    texts: &ClientTlsPemBundle,
 ) -> Result<LoadedTlsConfig<ClientConfig>, TlsSetupError> {
     let (certificate, key) = (Path::new("tls.crt"), Path::new("tls.key"));
     let chain = parse_certificates(certificate, texts.certificate.as_bytes())?;
@@ -207,7 +207,7 @@ pub(super) fn client_from_pem(
 /// # Errors
 ///
 /// If the bundle is unusable, or the certificate is not valid for both roles at `now`.
-pub fn verify_mutual(texts: &PemBundle, now: i64) -> Result<(), TlsSetupError> {
+pub fn verify_mutual(texts: &ClientTlsPemBundle, now: i64) -> Result<(), TlsSetupError> {
     client_from_pem(texts)?;
     let (path, ca_path) = (Path::new("tls.crt"), Path::new("ca.crt"));
     let chain = parse_certificates(path, texts.certificate.as_bytes())?;
@@ -281,8 +281,8 @@ fn client_with(
     };
     Ok(LoadedTlsConfig {
         config: Arc::new(config),
-        not_after: expires,
-        server_verifier: None,
+        certificate_expiry_unix_secs: expires,
+        peer_server_cert_verifier: None,
     })
 }
 
@@ -297,20 +297,20 @@ struct TlsSettingNames {
     key: &'static str,
     password: &'static str,
     certificate: &'static str,
-    trust: &'static str,
+    trusted_ca: &'static str,
 }
 
 const SERVER_KEYS: TlsSettingNames = TlsSettingNames {
     key: "tls.server.keyPath",
     password: "tls.server.keyPassword",
     certificate: "tls.server.certPath",
-    trust: "tls.server.trustCertPath",
+    trusted_ca: "tls.server.trustCertPath",
 };
 const CLIENT_KEYS: TlsSettingNames = TlsSettingNames {
     key: "tls.client.keyPath",
     password: "tls.client.keyPassword",
     certificate: "tls.client.certPath",
-    trust: "tls.client.trustCertPath",
+    trusted_ca: "tls.client.trustCertPath",
 };
 
 fn unusable(path: &Path, reason: impl std::fmt::Display) -> TlsSetupError {
@@ -631,7 +631,7 @@ mod tests {
             params.not_after = rcgen::date_time_ymd(2030, 1, 1);
             params.extended_key_usages = usages;
             let certificate = params.self_signed(&key).unwrap().pem();
-            let texts = PemBundle {
+            let texts = ClientTlsPemBundle {
                 ca_certificate: Some(certificate.clone()),
                 certificate,
                 key: key.serialize_pem(),

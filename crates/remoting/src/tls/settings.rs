@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use config::key::Redacted;
+use config::key::RedactedString;
 use config::properties::{self, Properties, PropertiesParseError};
 
 /// The file that is read if no other one is named, as for Apache's servers.
@@ -71,23 +71,28 @@ pub struct TlsCertificateSettings {
     /// The certificate's private key in PEM format.
     pub key: Option<PathBuf>,
     /// The password of that key, if it is encrypted.
-    pub key_password: Redacted,
+    pub key_password: RedactedString,
     /// The certificate chain in PEM format, leaf first.
     pub certificate: Option<PathBuf>,
     /// Certificates of the authorities that sign certificates of the other side.
-    pub trust: Option<PathBuf>,
+    pub trusted_ca_file: Option<PathBuf>,
     /// More of them, while one authority replaces another (RocketCluster's own key).
-    pub extra_trust: Option<PathBuf>,
+    pub extra_trusted_ca_file: Option<PathBuf>,
     /// Whether certificates of the other side are checked.
     pub verifies_peer: bool,
 }
 
 impl TlsCertificateSettings {
     fn paths(&self) -> impl Iterator<Item = &Path> {
-        [&self.key, &self.certificate, &self.trust, &self.extra_trust]
-            .into_iter()
-            .flatten()
-            .map(PathBuf::as_path)
+        [
+            &self.key,
+            &self.certificate,
+            &self.trusted_ca_file,
+            &self.extra_trusted_ca_file,
+        ]
+        .into_iter()
+        .flatten()
+        .map(PathBuf::as_path)
     }
 }
 
@@ -104,7 +109,7 @@ pub struct TlsSettings {
     pub client_auth: ClientAuth,
     /// Whether other servers need a certificate, even if clients need none: slaves, members of a
     /// group, and brokers that register with a name server (RocketCluster's own key).
-    pub peer_auth: bool,
+    pub requires_cert_from_servers: bool,
     /// The permitted versions, such as `TLSv1.3`. Empty for both 1.2 and 1.3.
     pub protocols: Vec<String>,
     /// The permitted cipher suites by their IANA names. Empty for all that rustls has.
@@ -294,7 +299,9 @@ impl TlsSettings {
                     }
                 }
                 "tls.enable" => connect = Some(value.parse_bool()?),
-                "tls.server.authPeers" => settings.peer_auth = value.parse_bool()?,
+                "tls.server.authPeers" => {
+                    settings.requires_cert_from_servers = value.parse_bool()?
+                }
                 "tls.test.mode.enable" => test_mode = Some(value.parse_bool()?),
                 "tls.server.need.client.auth" => {
                     client_auth = Some(match value.value.to_ascii_lowercase().as_str() {
@@ -306,15 +313,15 @@ impl TlsSettings {
                 }
                 "tls.server.keyPath" => settings.server.key = value.path(),
                 "tls.server.certPath" => settings.server.certificate = value.path(),
-                "tls.server.trustCertPath" => settings.server.trust = value.path(),
+                "tls.server.trustCertPath" => settings.server.trusted_ca_file = value.path(),
                 "tls.server.authClient" => settings.server.verifies_peer = value.parse_bool()?,
                 "tls.client.keyPath" => settings.client.key = value.path(),
                 "tls.client.certPath" => settings.client.certificate = value.path(),
-                "tls.client.trustCertPath" => settings.client.trust = value.path(),
+                "tls.client.trustCertPath" => settings.client.trusted_ca_file = value.path(),
                 "tls.client.authServer" => settings.client.verifies_peer = value.parse_bool()?,
                 "tls.extraTrustCertPath" => {
-                    settings.server.extra_trust = value.path();
-                    settings.client.extra_trust = value.path();
+                    settings.server.extra_trusted_ca_file = value.path();
+                    settings.client.extra_trusted_ca_file = value.path();
                 }
                 "tls.server.keyPassword" => settings.server.key_password.0.clone_from(&value.value),
                 "tls.client.keyPassword" => settings.client.key_password.0.clone_from(&value.value),
@@ -330,7 +337,7 @@ impl TlsSettings {
                 }),
             }
         }
-        if settings.peer_auth && settings.mode == TlsMode::Disabled {
+        if settings.requires_cert_from_servers && settings.mode == TlsMode::Disabled {
             return Err(TlsSetupError::Missing(
                 "tls.server.mode=permissive or enforcing",
                 "tls.server.authPeers=true",

@@ -227,7 +227,7 @@ async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
     let read = |name: &str| fs::read_to_string(directory.path().join(name)).unwrap();
     own.sign(directory.path(), "application", 2100);
     let [slave, application] = ["slave", "application"].map(|name| {
-        TlsContext::from_pem(&PemBundle {
+        TlsContext::from_pem(&ClientTlsPemBundle {
             certificate: read(&format!("{name}.pem")),
             key: read(&format!("{name}.key")),
             ca_certificate: Some(read("ca.pem")),

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use protocol::controller::{
-    BrokerGroupState, ReplicaFailoverStatus, ReplicaId, ReportedReplicaRole,
+    ControllerBrokerGroupState, ReplicaFailoverStatus, ReplicaId, ReportedReplicaRole,
 };
 
 use super::{ObservedCluster, ObservedPod, ObservedRaftMember, ReplicationStatus};
@@ -60,7 +60,7 @@ pub struct ObservedBrokerGroup {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedFailoverGroup {
     /// The newest state that a member or the controller knows; `None` before the first election.
-    pub state: Option<BrokerGroupState>,
+    pub state: Option<ControllerBrokerGroupState>,
     /// The pod of each member.
     pub pods: BTreeMap<ReplicaId, String>,
     /// The master reaches the controller.

@@ -2,7 +2,7 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use protocol::controller::{BrokerGroupState, ReplicaId};
+use protocol::controller::{ControllerBrokerGroupState, ReplicaId};
 
 use super::{MISSING_WAIT_SECONDS, elapsed_seconds};
 use crate::api::{ClusterMode, ClusterWaitStatus, ElectionStatus, RocketClusterStatus};
@@ -13,7 +13,9 @@ use crate::validate::ValidatedClusterSpec;
 /// the cluster is `Degraded`.
 const SETTLE_SECONDS: i64 = 10;
 
-fn state_of(group: &ObservedBrokerGroup) -> Option<(&ObservedFailoverGroup, &BrokerGroupState)> {
+fn state_of(
+    group: &ObservedBrokerGroup,
+) -> Option<(&ObservedFailoverGroup, &ControllerBrokerGroupState)> {
     let failover = group.failover.as_ref()?;
     Some((failover, failover.state.as_ref()?))
 }

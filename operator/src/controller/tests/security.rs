@@ -245,7 +245,7 @@ async fn every_pod_enforces_tls_while_the_secret_changes() {
 
 /// Whether a server with the Secret `own` accepts a peer with the Secret `peer`.
 fn accepts(own: &SecretData, peer: &SecretData) -> bool {
-    let pem = remoting::tls::PemBundle {
+    let pem = remoting::tls::ClientTlsPemBundle {
         certificate: peer[CERTIFICATE].clone(),
         key: peer[PRIVATE_KEY].clone(),
         ca_certificate: Some(own[CA_CERTIFICATE].clone()),

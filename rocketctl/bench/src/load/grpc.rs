@@ -42,18 +42,18 @@ struct SharedGrpcBenchState {
 
 /// What a client does.
 #[derive(Clone, Copy)]
-enum GrpcWorkload {
+enum GrpcBenchWorkloadKind {
     Send { body_size: usize },
     Receive { count: u32, acks_per_call: usize },
 }
 
 pub(crate) fn run(load: &BenchWorkload, at: SocketAddr) -> Result<BenchLoadReport> {
     let call = match load.kind {
-        BenchWorkloadKind::Send { body_size } => GrpcWorkload::Send { body_size },
+        BenchWorkloadKind::Send { body_size } => GrpcBenchWorkloadKind::Send { body_size },
         BenchWorkloadKind::Pop {
             count,
             acknowledge: true,
-        } => GrpcWorkload::Receive {
+        } => GrpcBenchWorkloadKind::Receive {
             count,
             acks_per_call: load.acks_per_call,
         },
@@ -72,13 +72,13 @@ pub(crate) fn run(load: &BenchWorkload, at: SocketAddr) -> Result<BenchLoadRepor
             let client =
                 GrpcBenchClient::connect(at, format!("bench@{}@{n}", std::process::id())).await?;
             client.start(load, call).await.context("the settings")?;
-            for slot in 0..load.window {
+            for slot in 0..load.in_flight_per_connection {
                 let caller = GrpcBenchWorker {
                     client: client.clone(),
                     topic: load.topic.clone(),
-                    group: load.group.clone(),
-                    first_message_number: (n * load.window + slot) as u64,
-                    message_number_step: (load.connections * load.window) as u64,
+                    consumer_group: load.consumer_group.clone(),
+                    first_message_number: (n * load.in_flight_per_connection + slot) as u64,
+                    message_number_step: (load.connections * load.in_flight_per_connection) as u64,
                 };
                 tasks.spawn(caller.run(call, Arc::clone(&shared)));
             }
@@ -114,24 +114,28 @@ pub(crate) fn run(load: &BenchWorkload, at: SocketAddr) -> Result<BenchLoadRepor
 struct GrpcBenchWorker {
     client: GrpcBenchClient,
     topic: String,
-    group: String,
+    consumer_group: String,
     /// The numbers of its messages.
     first_message_number: u64,
     message_number_step: u64,
 }
 
 impl GrpcBenchWorker {
-    async fn run(self, call: GrpcWorkload, shared: Arc<SharedGrpcBenchState>) -> Result<()> {
+    async fn run(
+        self,
+        call: GrpcBenchWorkloadKind,
+        shared: Arc<SharedGrpcBenchState>,
+    ) -> Result<()> {
         let body = match call {
-            GrpcWorkload::Send { body_size } => Bytes::from(vec![b'x'; body_size]),
-            GrpcWorkload::Receive { .. } => Bytes::new(),
+            GrpcBenchWorkloadKind::Send { body_size } => Bytes::from(vec![b'x'; body_size]),
+            GrpcBenchWorkloadKind::Receive { .. } => Bytes::new(),
         };
         let mut number = self.first_message_number;
         while !shared.stopped.load(Ordering::Relaxed) {
             let began = Instant::now();
             let done = match call {
-                GrpcWorkload::Send { .. } => self.send(number, &body).await,
-                GrpcWorkload::Receive {
+                GrpcBenchWorkloadKind::Send { .. } => self.send(number, &body).await,
+                GrpcBenchWorkloadKind::Receive {
                     count,
                     acks_per_call,
                 } => self.receive(count, acks_per_call).await,
@@ -175,7 +179,7 @@ impl GrpcBenchWorker {
     /// Receives messages and acknowledges them, with all calls in flight at once.
     async fn receive(&self, count: u32, acks_per_call: usize) -> Result<u64> {
         let request = ReceiveMessageRequest {
-            group: Some(Resource::named(&self.group)),
+            group: Some(Resource::named(&self.consumer_group)),
             message_queue: Some(MessageQueue {
                 topic: Some(Resource::named(&self.topic)),
                 id: -1,
@@ -217,7 +221,7 @@ impl GrpcBenchWorker {
 
     async fn acknowledge(&self, entries: &[AckMessageEntry]) -> Result<()> {
         let request = AckMessageRequest {
-            group: Some(Resource::named(&self.group)),
+            group: Some(Resource::named(&self.consumer_group)),
             topic: Some(Resource::named(&self.topic)),
             entries: entries.to_vec(),
         };
@@ -315,10 +319,10 @@ impl GrpcBenchClient {
 
     /// Reports the settings, and leaves the stream for commands open. Upstream's proxy wants this
     /// before anything else.
-    async fn start(&self, load: &BenchWorkload, call: GrpcWorkload) -> Result<()> {
+    async fn start(&self, load: &BenchWorkload, call: GrpcBenchWorkloadKind) -> Result<()> {
         let topic = || Some(Resource::named(&load.topic));
         let settings = match call {
-            GrpcWorkload::Send { .. } => Settings {
+            GrpcBenchWorkloadKind::Send { .. } => Settings {
                 client_type: Some(client_type::PRODUCER),
                 publishing: Some(Publishing {
                     topics: topic().into_iter().collect(),
@@ -326,10 +330,10 @@ impl GrpcBenchClient {
                 }),
                 ..Settings::default()
             },
-            GrpcWorkload::Receive { .. } => Settings {
+            GrpcBenchWorkloadKind::Receive { .. } => Settings {
                 client_type: Some(client_type::SIMPLE_CONSUMER),
                 subscription: Some(Subscription {
-                    group: Some(Resource::named(&load.group)),
+                    group: Some(Resource::named(&load.consumer_group)),
                     subscriptions: vec![SubscriptionEntry {
                         topic: topic(),
                         expression: Some(all()),

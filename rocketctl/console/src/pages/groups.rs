@@ -63,7 +63,7 @@ pub(crate) fn queues<'a>(
         .filter_map(|known| Some((known, known.value.as_ref()?)))
         .flat_map(|(known, now)| {
             now.rows(|queue| {
-                let (_, before) = known.previous.as_ref()?;
+                let (_, before) = known.previous_time_and_value.as_ref()?;
                 Some(before.stats.offset_table.get(queue)?.consumer_offset)
             })
         })
@@ -109,7 +109,7 @@ pub(crate) fn lag(
             .iter()
             .zip(&now)
             .map(|(known, now)| {
-                let (at, before) = known.previous.as_ref()?;
+                let (at, before) = known.previous_time_and_value.as_ref()?;
                 // The lag may shrink, so the rate of a counter does not fit.
                 let seconds = (known.fetched_at_ms - at) as f64 / 1000.0;
                 (seconds >= 0.5).then(|| (figure(now) - figure(before)) as f64 / seconds)
@@ -118,7 +118,7 @@ pub(crate) fn lag(
     };
     let lag_change = change(&behind);
     let outs = progress.iter().zip(&now).map(|(known, now)| {
-        let (at, before) = known.previous.as_ref()?;
+        let (at, before) = known.previous_time_and_value.as_ref()?;
         rate(
             (*at, consumed(before)),
             (known.fetched_at_ms, consumed(now)),
@@ -167,7 +167,7 @@ mod tests {
         let known = CachedAdminResponse {
             value: Some(progress(&[(40, 100), (5, 5)], Some(7_000))),
             fetched_at_ms: 10_000,
-            previous: Some((0, progress(&[(0, 80), (5, 5)], None))),
+            previous_time_and_value: Some((0, progress(&[(0, 80), (5, 5)], None))),
             ..CachedAdminResponse::default()
         };
         let found = lag(&[&known]);

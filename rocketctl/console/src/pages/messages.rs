@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use admin::{MAX_CONTENT, MessageExt, SearchLimits};
+use admin::{MAX_CONTENT, MessageExt, MessageSearchLimits};
 use protocol::compression::DecompressError;
 use protocol::message::property;
 use serde::Serialize;
@@ -17,13 +17,13 @@ const MAX_INDENTED: usize = 4;
 /// Bytes of a body in a list.
 const PREVIEW: usize = 200;
 /// The limits of a search whose progress nobody sees.
-pub(crate) const LIMITS: SearchLimits = SearchLimits {
+pub(crate) const LIMITS: MessageSearchLimits = MessageSearchLimits {
     max_matches: 50,
     max_scanned: 10_000,
     timeout: Duration::from_secs(5),
 };
 /// The limits of a search that the user can watch and stop.
-pub(crate) const STREAMING_LIMITS: SearchLimits = SearchLimits {
+pub(crate) const STREAMING_LIMITS: MessageSearchLimits = MessageSearchLimits {
     timeout: Duration::from_secs(60),
     ..LIMITS
 };

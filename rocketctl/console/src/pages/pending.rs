@@ -15,7 +15,7 @@ pub(crate) struct DelayedAndHalfMessagesPage {
     /// silent.
     pub(crate) timers: Option<bool>,
     /// With a delivery time; `None` if nothing is known of them, because a broker has not answered.
-    pub(crate) topics: Option<Vec<TimerTopicRow>>,
+    pub(crate) topics: Option<Vec<TimerMessagesByTopicRow>>,
     /// With a delay level. Levels without messages are left out. `None` as for `topics`.
     pub(crate) levels: Option<Vec<DelayLevelRow>>,
     pub(crate) transactions: Vec<PendingTransactionsRow>,
@@ -27,7 +27,7 @@ pub(crate) struct DelayedAndHalfMessagesPage {
 
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct TimerTopicRow {
+pub(crate) struct TimerMessagesByTopicRow {
     pub(crate) name: String,
     /// The sum over all brokers; `None` if one has not answered.
     pub(crate) messages: Option<i64>,
@@ -53,12 +53,12 @@ pub(crate) struct PendingTransactionsRow {
 }
 
 /// What a master has answered. If it has not: whether it refuses to.
-pub(crate) type DelayedAndHalfStatsResult<'a> =
+pub(crate) type BrokerDelayedAndHalfStatsResult<'a> =
     Result<(&'a BrokerStatusReport, &'a DelayedAndHalfMessageStats), bool>;
 
 /// `brokers`: by name.
 pub(crate) fn page(
-    brokers: &[(String, DelayedAndHalfStatsResult<'_>)],
+    brokers: &[(String, BrokerDelayedAndHalfStatsResult<'_>)],
 ) -> DelayedAndHalfMessagesPage {
     let mut topics: BTreeMap<&str, i64> = BTreeMap::new();
     let mut levels: BTreeMap<u32, (Option<String>, i64)> = BTreeMap::new();
@@ -80,8 +80,8 @@ pub(crate) fn page(
                 continue;
             }
         };
-        has_timers |= held.timers_by_topic.is_some();
-        for (topic, count) in held.timers_by_topic.iter().flatten() {
+        has_timers |= held.timer_message_count_by_topic.is_some();
+        for (topic, count) in held.timer_message_count_by_topic.iter().flatten() {
             *topics.entry(topic).or_default() += count;
         }
         let delays: Vec<&str> = held
@@ -95,7 +95,7 @@ pub(crate) fn page(
             let delay = delays.get(level.saturating_sub(1) as usize);
             *known = known.take().or(delay.map(|delay| (*delay).to_owned()));
         }
-        let transactions = held.transactions.iter();
+        let transactions = held.half_queue_progress.iter();
         let undecided = transactions.flat_map(|stats| stats.offset_table.iter());
         let at_most = undecided.map(|(_, offsets)| offsets.lag()).sum();
         if at_most > 0 {
@@ -106,10 +106,10 @@ pub(crate) fn page(
         }
     }
     let complete = page.missing.silent.is_empty();
-    let topics: Vec<TimerTopicRow> = topics
+    let topics: Vec<TimerMessagesByTopicRow> = topics
         .into_iter()
         .filter(|(_, messages)| *messages > 0)
-        .map(|(name, messages)| TimerTopicRow {
+        .map(|(name, messages)| TimerMessagesByTopicRow {
             name: name.to_owned(),
             messages: complete.then_some(messages),
         })
@@ -143,7 +143,7 @@ fn waiting(
             let key = format!("scheduleMessageOffset_{level}");
             let delivered = report
                 .runtime
-                .raw
+                .raw_table
                 .get(&key)
                 .and_then(|value| value.split(',').next())
                 .and_then(|text| text.parse().ok())
@@ -187,9 +187,11 @@ mod tests {
         };
         let held = DelayedAndHalfMessageStats {
             delay_queues: Some(levels),
-            timers_by_topic: Some([("orders".to_owned(), 2), ("old".to_owned(), 0)].into()),
+            timer_message_count_by_topic: Some(
+                [("orders".to_owned(), 2), ("old".to_owned(), 0)].into(),
+            ),
             delay_levels: Some("1s 5s 10s".to_owned()),
-            transactions: None,
+            half_queue_progress: None,
         };
         let old = DelayedAndHalfMessageStats::default();
         let known = [
@@ -202,7 +204,7 @@ mod tests {
             delay: delay.map(str::to_owned),
             messages,
         };
-        let topic = |messages| TimerTopicRow {
+        let topic = |messages| TimerMessagesByTopicRow {
             name: "orders".to_owned(),
             messages,
         };

@@ -105,10 +105,13 @@ pub(crate) fn queues(
     for known in stats.values() {
         let Some(now) = &known.value else { continue };
         for (queue, offsets) in now.offset_table.iter() {
-            let earlier = known.previous.as_ref().and_then(|(at, table)| {
-                let offsets = table.offset_table.get(queue)?;
-                Some((*at, offsets.max_offset))
-            });
+            let earlier = known
+                .previous_time_and_value
+                .as_ref()
+                .and_then(|(at, table)| {
+                    let offsets = table.offset_table.get(queue)?;
+                    Some((*at, offsets.max_offset))
+                });
             queues.push(TopicQueueRow {
                 broker: queue.broker_name.clone(),
                 id: queue.queue_id,
@@ -207,7 +210,7 @@ mod tests {
         let known = CachedAdminResponse {
             value: Some(table(&[10, 10, 10, 1_000])),
             fetched_at_ms: 12_000,
-            previous: Some((2_000, table(&[0, 0, 0, 0]))),
+            previous_time_and_value: Some((2_000, table(&[0, 0, 0, 0]))),
             ..CachedAdminResponse::default()
         };
         let stats = BTreeMap::from([("a".to_owned(), known)]);

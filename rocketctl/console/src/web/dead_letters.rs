@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::check_name;
 use super::messages::{find, read};
-use super::mutation::{ConsoleMutationOutcome, ConsoleMutationRequest, MutationResultsPage};
+use super::mutation::{ClusterChangeFormRequest, ClusterChangeOutcome, ClusterChangeResultsPage};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::topics::{ConsoleSendError, PRODUCER, encoded, route, send_outcome, stats};
 use crate::cache::{AdminResponseCacheReader, LIST_TTL};
@@ -130,7 +130,10 @@ pub(super) async fn detail(Path(group): Path<String>, visit: ConsoleRequestConte
 }
 
 /// Sends messages again: to their topic, or only to this group.
-pub(super) async fn resend(Path(group): Path<String>, change: ConsoleMutationRequest) -> Response {
+pub(super) async fn resend(
+    Path(group): Path<String>,
+    change: ClusterChangeFormRequest,
+) -> Response {
     let mut chosen: Vec<&str> = change.all("message").collect();
     if chosen.is_empty() || chosen.len() > MAX_SENT {
         return ConsolePageError::bad_request(format!("Choose 1 to {MAX_SENT} messages."))
@@ -150,10 +153,12 @@ pub(super) async fn resend(Path(group): Path<String>, change: ConsoleMutationReq
     let mut results = Vec::new();
     for place in chosen {
         let sent = resend_one(&change.context, &cache, &group, place, for_all).await;
-        results.push(ConsoleMutationOutcome::new(place, sent));
+        results.push(ClusterChangeOutcome::new(place, sent));
     }
     let back = format!("/letters/{}", encoded(&group));
-    change.results(&MutationResultsPage::new("Resend", &group, back, results))
+    change.results(&ClusterChangeResultsPage::new(
+        "Resend", &group, back, results,
+    ))
 }
 
 /// `place`: topic, broker, queue and offset, separated by slashes.

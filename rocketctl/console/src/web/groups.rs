@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use admin::{
-    AdminError, ConsumerGroupSnapshot, OffsetResetPreviewRow, OffsetResetTarget, is_system_group,
-    require_masters,
+    AdminError, ConsumerGroupBrokerReports, OffsetResetPreviewRow, OffsetResetTarget,
+    is_system_group, require_masters,
 };
 use axum::extract::Path;
 use axum::response::Response;
@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::check_name;
 use super::locale::DisplayLocale;
-use super::mutation::{ConsoleMutationOutcome, ConsoleMutationRequest, MutationResultsPage};
+use super::mutation::{ClusterChangeFormRequest, ClusterChangeOutcome, ClusterChangeResultsPage};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::topics::{encoded, route};
 use crate::cache::{AdminResponseCacheReader, DETAIL_TTL, LIST_TTL};
@@ -84,22 +84,28 @@ async fn page(
     });
     let responses = join_all(each).await;
     let progress: Vec<_> = responses.iter().map(|(progress, ..)| progress).collect();
-    let mut snapshot = ConsumerGroupSnapshot {
-        queues: groups::queues(progress.iter().copied()),
-        ..ConsumerGroupSnapshot::default()
+    let mut snapshot = ConsumerGroupBrokerReports {
+        queue_progress: groups::queues(progress.iter().copied()),
+        ..ConsumerGroupBrokerReports::default()
     };
     for ((broker, address), (progress, members, config)) in masters.into_iter().zip(&responses) {
         match progress.value.as_deref() {
             Some(progress) => snapshot.stats.push(progress.stats.clone()),
-            None => snapshot.missing.add(&broker, progress.is_refused()),
+            None => snapshot
+                .unresponsive_brokers
+                .add(&broker, progress.is_refused()),
         }
         if let Some(members) = members.value.as_deref() {
-            snapshot.connections.insert(broker.clone(), members.clone());
+            snapshot
+                .connections_by_broker
+                .insert(broker.clone(), members.clone());
         }
         if let Some(Some(config)) = config.value.as_deref() {
-            snapshot.configs.insert(broker.clone(), config.clone());
+            snapshot
+                .config_by_broker
+                .insert(broker.clone(), config.clone());
         }
-        snapshot.masters.insert(broker, address);
+        snapshot.master_address_by_broker.insert(broker, address);
     }
     let group = snapshot
         .describe(
@@ -227,7 +233,7 @@ pub(super) async fn preview_reset(
     }
 }
 
-pub(super) async fn reset(Path(group): Path<String>, change: ConsoleMutationRequest) -> Response {
+pub(super) async fn reset(Path(group): Path<String>, change: ClusterChangeFormRequest) -> Response {
     let (topic, visit) = (change.get("topic"), &change.context);
     let Some(place) = reset_target(change.get("to"), visit.locale()) else {
         return ConsolePageError::no_time().show(visit);
@@ -253,13 +259,16 @@ pub(super) async fn reset(Path(group): Path<String>, change: ConsoleMutationRequ
         match outcome {
             Ok(queues) => results.extend(queues.into_iter().map(|reset| {
                 let target = format!("{broker} {}", reset.queue.queue_id);
-                ConsoleMutationOutcome::new(target, Ok::<_, AdminError>(reset.offset.to_string()))
+                ClusterChangeOutcome::new(
+                    target,
+                    Ok::<_, AdminError>(reset.new_consumer_offset.to_string()),
+                )
             })),
-            Err(error) => results.push(ConsoleMutationOutcome::new(broker, Err(error))),
+            Err(error) => results.push(ClusterChangeOutcome::new(broker, Err(error))),
         }
     }
     visit.cluster.invalidate(&group);
-    change.results(&MutationResultsPage::new(
+    change.results(&ClusterChangeResultsPage::new(
         "Reset offsets",
         &group,
         format!("/groups/{}", encoded(&group)),

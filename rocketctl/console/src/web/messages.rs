@@ -15,7 +15,7 @@ use futures::stream::{self, StreamExt};
 use protocol::body::{ConsumeStats, ConsumerConnection, MessageQueue, TopicRouteData};
 use serde::Serialize;
 
-use super::mutation::ConsoleMutationRequest;
+use super::mutation::ClusterChangeFormRequest;
 use super::request_context::{ConsolePageError, ConsoleRequestContext, internal_error};
 use super::topics::route;
 use crate::cache::{AdminResponseCacheReader, ClusterUnavailable, LIST_TTL, SEARCHES};
@@ -69,12 +69,12 @@ fn search_criteria(
     };
     Ok(MessageSearchCriteria {
         tag: visit.get("tag").to_owned(),
-        text: visit.get("text").to_owned(),
+        body_or_property_text: visit.get("text").to_owned(),
         from_ms: time("from", 0)?,
         to_ms: visit
             .number("before")
             .map_or_else(|| time("to", i64::MAX), Ok)?,
-        skip_at_to_ms: visit.number("skip").unwrap_or(0),
+        already_read_count_at_to_ms: visit.number("skip").unwrap_or(0),
     })
 }
 
@@ -132,7 +132,7 @@ pub(super) async fn search(visit: ConsoleRequestContext) -> Response {
 }
 
 /// Keeps the search of this page for all users under a name, or forgets the one with this name.
-pub(super) async fn save_search(change: ConsoleMutationRequest) -> Response {
+pub(super) async fn save_search(change: ClusterChangeFormRequest) -> Response {
     let name = change.get("name");
     if name.is_empty() || name.chars().count() > MAX_NAME || name.chars().any(char::is_control) {
         let why = "A name has 1 to 64 characters.";
@@ -178,7 +178,7 @@ fn stream_results(
         route: route.clone(),
         criteria,
         search: None,
-        sent_messages: 0,
+        streamed_message_count: 0,
         page,
         context,
     };
@@ -198,12 +198,12 @@ struct StreamingMessageSearch {
     route: TopicRouteData,
     criteria: MessageSearchCriteria,
     search: Option<MessageSearch<messages::MessageRow>>,
-    sent_messages: usize,
+    streamed_message_count: usize,
 }
 
 /// What was found since the last part of the page.
 #[derive(Serialize)]
-struct MessageSearchUpdate<'a> {
+struct MessageSearchPageChunk<'a> {
     messages: &'a [messages::MessageRow],
     read: usize,
     ends: bool,
@@ -231,13 +231,15 @@ impl StreamingMessageSearch {
         };
         let found = self.search.as_ref().map(|search| &search.results);
         let messages = found.map_or(&[][..], |found| &found.messages);
-        let news = MessageSearchUpdate {
-            messages: messages.get(self.sent_messages..).unwrap_or_default(),
+        let news = MessageSearchPageChunk {
+            messages: messages
+                .get(self.streamed_message_count..)
+                .unwrap_or_default(),
             read: found.map_or(0, |found| found.read),
             ends,
         };
         let mut part = self.context.render("found.html", &news);
-        self.sent_messages = messages.len();
+        self.streamed_message_count = messages.len();
         if ends {
             self.page.found = self
                 .search
@@ -260,7 +262,7 @@ impl StreamingMessageSearch {
     }
 }
 
-type MessageUrlParams = Path<(String, String, i32, i64)>;
+type MessageDetailPathParams = Path<(String, String, i32, i64)>;
 
 /// The message at a place in a queue.
 pub(super) async fn read(
@@ -278,7 +280,7 @@ pub(super) async fn read(
 }
 
 pub(super) async fn detail(
-    Path(place): MessageUrlParams,
+    Path(place): MessageDetailPathParams,
     visit: ConsoleRequestContext,
 ) -> Response {
     let cache = visit.cluster.reader();
@@ -346,7 +348,7 @@ fn state(
 
 /// The whole body as a file.
 pub(super) async fn content(
-    Path(place): MessageUrlParams,
+    Path(place): MessageDetailPathParams,
     visit: ConsoleRequestContext,
 ) -> Response {
     let message = match read(&visit, &visit.cluster.reader(), &place).await {
@@ -380,13 +382,13 @@ mod tests {
     use super::super::sign_in::ConsoleSessionStore;
     use super::super::{ConsoleAppState, ConsoleSettings};
     use super::*;
-    use crate::cache::ConsoleClusterCache;
+    use crate::cache::ClusterAdminResponseCache;
     use crate::pages::pending;
 
     async fn visit(address: &str) -> ConsoleRequestContext {
         let admin = AdminClient::new(RemotingClient::new(ClientConfig::default()), "");
         let app = Arc::new(ConsoleAppState {
-            cluster: Arc::new(ConsoleClusterCache::new(admin)),
+            cluster: Arc::new(ClusterAdminResponseCache::new(admin)),
             settings: ConsoleSettings::default(),
             templates: Templates::new(),
             csrf_token: String::new(),

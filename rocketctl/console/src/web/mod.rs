@@ -35,10 +35,12 @@ use axum::routing::{get, post};
 use remoting::listen::TcpListener;
 use tower_service::Service as _;
 
-pub use self::proxy::{AuthProxy, HeaderName, IpNet, ParseIpNetworkError, network};
-use self::request_context::{ConsolePageError, ConsoleUrlPrefix, JsonRequested, Templates};
+pub use self::proxy::{AuthProxySettings, HeaderName, IpNet, ParseIpNetworkError, network};
+use self::request_context::{
+    ConsolePageError, ConsoleUrlPrefix, JsonFormatRequestedFlag, Templates,
+};
 use self::sign_in::ConsoleSessionStore;
-use crate::cache::ConsoleClusterCache;
+use crate::cache::ClusterAdminResponseCache;
 
 /// No server of RocketMQ and none of ours uses this port. 8080 to 8082 belong to its proxy and its
 /// dashboard.
@@ -60,7 +62,7 @@ pub struct ConsoleSettings {
     /// shows and does.
     pub requires_sign_in: bool,
     /// With `requires_sign_in`: a proxy that says who has signed in there.
-    pub proxy: Option<AuthProxy>,
+    pub auth_proxy: Option<AuthProxySettings>,
     /// Names under which browsers reach a console that listens on a loopback address, besides
     /// `localhost`.
     pub allowed_hosts: BTreeSet<String>,
@@ -73,7 +75,7 @@ pub struct ConsoleSettings {
 }
 
 struct ConsoleAppState {
-    cluster: Arc<ConsoleClusterCache>,
+    cluster: Arc<ClusterAdminResponseCache>,
     settings: ConsoleSettings,
     templates: Templates,
     /// For forms of visitors without a session. Only pages of this process know it, so other sites
@@ -95,7 +97,7 @@ pub async fn serve(
 ) -> io::Result<()> {
     let address = listener.local_addr()?;
     let app = Arc::new(ConsoleAppState {
-        cluster: Arc::new(ConsoleClusterCache::new(admin)),
+        cluster: Arc::new(ClusterAdminResponseCache::new(admin)),
         settings,
         templates: Templates::new(),
         csrf_token: token()?,
@@ -218,7 +220,9 @@ async fn normalize_request(
         .map_err(|_| StatusCode::BAD_REQUEST.into_response())?;
     *request.uri_mut() = uri;
     request.extensions_mut().insert(ConsoleUrlPrefix(prefix));
-    request.extensions_mut().insert(JsonRequested(json));
+    request
+        .extensions_mut()
+        .insert(JsonFormatRequestedFlag(json));
     Ok(request)
 }
 

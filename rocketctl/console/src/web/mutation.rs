@@ -19,12 +19,12 @@ use crate::cache::AdminResponseCacheReader;
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A form of one of our own pages. Whoever takes this has a request that may change the cluster.
-pub(super) struct ConsoleMutationRequest {
+pub(super) struct ClusterChangeFormRequest {
     pub(super) context: ConsoleRequestContext,
     form: CsrfVerifiedForm,
 }
 
-impl FromRequest<Arc<ConsoleAppState>> for ConsoleMutationRequest {
+impl FromRequest<Arc<ConsoleAppState>> for ClusterChangeFormRequest {
     type Rejection = Response;
 
     async fn from_request(
@@ -113,7 +113,7 @@ impl CsrfVerifiedForm {
     }
 }
 
-impl ConsoleMutationRequest {
+impl ClusterChangeFormRequest {
     /// Waits for the servers longer than a page does, because no refresh repeats a change.
     pub(super) fn reader(&self) -> AdminResponseCacheReader {
         self.context.cluster.reader_within(AdminClient::TIMEOUT)
@@ -136,7 +136,7 @@ impl ConsoleMutationRequest {
         self.get(name).parse().ok()
     }
 
-    pub(super) fn results(&self, results: &MutationResultsPage) -> Response {
+    pub(super) fn results(&self, results: &ClusterChangeResultsPage) -> Response {
         self.context.show("results.html", results)
     }
 }
@@ -144,24 +144,24 @@ impl ConsoleMutationRequest {
 /// What became of each part of a change.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct MutationResultsPage {
+pub(super) struct ClusterChangeResultsPage {
     pub(super) title: &'static str,
     pub(super) subject: String,
     /// The page to go on with, without prefix.
     pub(super) back: String,
     pub(super) failed: usize,
-    pub(super) results: Vec<ConsoleMutationOutcome>,
+    pub(super) results: Vec<ClusterChangeOutcome>,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct ConsoleMutationOutcome {
+pub(super) struct ClusterChangeOutcome {
     pub(super) target: String,
     pub(super) done: bool,
     pub(super) detail: String,
 }
 
-impl ConsoleMutationOutcome {
+impl ClusterChangeOutcome {
     pub(super) fn new<E: std::fmt::Display>(
         target: impl Into<String>,
         result: Result<String, E>,
@@ -174,12 +174,12 @@ impl ConsoleMutationOutcome {
     }
 }
 
-impl MutationResultsPage {
+impl ClusterChangeResultsPage {
     pub(super) fn new(
         title: &'static str,
         subject: &str,
         back: String,
-        results: Vec<ConsoleMutationOutcome>,
+        results: Vec<ClusterChangeOutcome>,
     ) -> Self {
         Self {
             title,

@@ -26,14 +26,14 @@ const MAX_USERS: usize = 1_000;
 
 /// A proxy that says who has signed in.
 #[derive(Clone, Debug)]
-pub struct AuthProxy {
+pub struct AuthProxySettings {
     /// The header with the name, such as `X-Forwarded-User`.
     pub user_header: HeaderName,
     /// The addresses from which this header counts.
     pub trusted_addresses: Vec<IpNet>,
 }
 
-impl AuthProxy {
+impl AuthProxySettings {
     /// Without addresses, the proxy runs on this computer or in this pod.
     pub fn new(user_header: HeaderName, mut trusted_addresses: Vec<IpNet>) -> Self {
         if trusted_addresses.is_empty() {
@@ -60,7 +60,7 @@ pub fn network(text: &str) -> Result<IpNet, ParseIpNetworkError> {
 
 /// The user whom the proxy names, if the request came from it.
 pub(super) fn user(app: &ConsoleAppState, request: &Request) -> Option<String> {
-    let proxy = app.settings.proxy.as_ref()?;
+    let proxy = app.settings.auth_proxy.as_ref()?;
     let ConnectInfo(peer) = request.extensions().get::<ConnectInfo<SocketAddr>>()?;
     let ip = peer.ip().to_canonical();
     if !proxy.trusted_addresses.iter().any(|net| net.contains(&ip)) {
@@ -75,15 +75,15 @@ pub(super) fn user(app: &ConsoleAppState, request: &Request) -> Option<String> {
     (!name.is_empty()).then(|| name.to_owned())
 }
 
-struct AuthProxyUserEntry {
+struct CachedAuthProxyUser {
     credentials: Credentials,
-    viewer: ConsoleUserContext,
+    user_context: ConsoleUserContext,
     verified_at: Instant,
 }
 
 /// The users whom the proxy has named, by name.
 #[derive(Default)]
-pub(super) struct AuthProxyUserCache(Mutex<HashMap<String, AuthProxyUserEntry>>);
+pub(super) struct AuthProxyUserCache(Mutex<HashMap<String, CachedAuthProxyUser>>);
 
 impl AuthProxyUserCache {
     pub(super) async fn viewer(
@@ -93,7 +93,7 @@ impl AuthProxyUserCache {
     ) -> Result<ConsoleUserContext, ConsolePageError> {
         let known = self.0.lock().get(user).map(|entry| {
             let is_fresh = entry.verified_at.elapsed() < USER_TTL;
-            (entry.viewer.clone(), is_fresh)
+            (entry.user_context.clone(), is_fresh)
         });
         if let Some((viewer, true)) = known {
             return Ok(viewer);
@@ -117,12 +117,12 @@ impl AuthProxyUserCache {
         }
         let same = all.get(user).filter(|e| e.credentials == credentials);
         let viewer = match same {
-            Some(entry) => entry.viewer.clone(),
+            Some(entry) => entry.user_context.clone(),
             None => ConsoleUserContext::new(app, &credentials, true, None)?,
         };
-        let entry = AuthProxyUserEntry {
+        let entry = CachedAuthProxyUser {
             credentials,
-            viewer: viewer.clone(),
+            user_context: viewer.clone(),
             verified_at: Instant::now(),
         };
         all.insert(user.to_owned(), entry);

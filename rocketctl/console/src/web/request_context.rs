@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use super::locale::{ConsoleLanguage, DisplayLocale};
 use super::{ConsoleAppState, current, token};
-use crate::cache::{ClusterUnavailable, ConsoleClusterCache};
+use crate::cache::{ClusterAdminResponseCache, ClusterUnavailable};
 use crate::pages::{Pagination, paginate};
 
 /// The path below which a proxy serves the console.
@@ -27,7 +27,7 @@ pub(super) struct ConsoleUrlPrefix(pub(super) String);
 
 /// The address ended with `.json`.
 #[derive(Clone, Copy, Default)]
-pub(super) struct JsonRequested(pub(super) bool);
+pub(super) struct JsonFormatRequestedFlag(pub(super) bool);
 
 /// Parameters of any page that are remembered in a cookie.
 const PREFERENCE_PARAMS: [&str; 3] = ["lang", "zone", "theme"];
@@ -39,7 +39,7 @@ pub(super) struct ConsoleUserContext {
     pub(super) user: String,
     /// Whether a proxy has said who this is. Then only the proxy can end it.
     pub(super) is_proxy_authenticated: bool,
-    pub(super) cluster: Arc<ConsoleClusterCache>,
+    pub(super) cluster: Arc<ClusterAdminResponseCache>,
     /// Only the pages of this session know it.
     pub(super) csrf_token: String,
 }
@@ -50,11 +50,11 @@ impl ConsoleUserContext {
         app: &ConsoleAppState,
         credentials: &Credentials,
         is_proxy_authenticated: bool,
-        cluster: Option<Arc<ConsoleClusterCache>>,
+        cluster: Option<Arc<ClusterAdminResponseCache>>,
     ) -> Result<Self, ConsolePageError> {
         let cluster = cluster.unwrap_or_else(|| {
             let signed = Some(Arc::new(credentials.clone()));
-            Arc::new(ConsoleClusterCache::new(
+            Arc::new(ClusterAdminResponseCache::new(
                 app.cluster.admin().signed_as(signed),
             ))
         });
@@ -84,7 +84,7 @@ pub(super) fn credentials(user: &str, password: &str) -> Credentials {
 pub(super) struct ConsoleRequestContext {
     app: Arc<ConsoleAppState>,
     /// What the user who has signed in sees of the cluster.
-    pub(super) cluster: Arc<ConsoleClusterCache>,
+    pub(super) cluster: Arc<ClusterAdminResponseCache>,
     user: Option<String>,
     /// What this visitor's forms must contain.
     pub(super) csrf_token: String,
@@ -95,7 +95,7 @@ pub(super) struct ConsoleRequestContext {
     wants_json: bool,
     locale: DisplayLocale,
     theme: &'static str,
-    cookies: Vec<HeaderValue>,
+    set_cookie_headers: Vec<HeaderValue>,
 }
 
 impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
@@ -115,7 +115,7 @@ impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
             .0;
         let wants_json = parts
             .extensions
-            .get::<JsonRequested>()
+            .get::<JsonFormatRequestedFlag>()
             .is_some_and(|json| json.0)
             || query
                 .remove("format")
@@ -169,7 +169,7 @@ impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
                 Some("light") => "light",
                 _ => "auto",
             },
-            cookies,
+            set_cookie_headers: cookies,
             query,
             path_prefix,
         })
@@ -240,7 +240,7 @@ impl ConsoleRequestContext {
         if response.status() == StatusCode::OK {
             *response.status_mut() = status;
         }
-        for cookie in &self.cookies {
+        for cookie in &self.set_cookie_headers {
             response.headers_mut().append(SET_COOKIE, cookie.clone());
         }
         response
@@ -268,7 +268,7 @@ impl ConsoleRequestContext {
         headers.insert(CONTENT_TYPE, html);
         // nginx would keep the parts until it has them all.
         headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
-        for cookie in &self.cookies {
+        for cookie in &self.set_cookie_headers {
             headers.append(SET_COOKIE, cookie.clone());
         }
         headers

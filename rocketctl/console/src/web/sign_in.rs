@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admin::SignInOutcome;
+use admin::CredentialCheckOutcome;
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::header::{AUTHORIZATION, HeaderName, HeaderValue, SET_COOKIE};
 use axum::http::{HeaderMap, StatusCode};
@@ -23,8 +23,8 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use super::request_context::{
-    ConsolePageError, ConsoleRequestContext, ConsoleUrlPrefix, ConsoleUserContext, JsonRequested,
-    cookie, credentials, redirect, secret,
+    ConsolePageError, ConsoleRequestContext, ConsoleUrlPrefix, ConsoleUserContext,
+    JsonFormatRequestedFlag, cookie, credentials, redirect, secret,
 };
 use super::{ConsoleAppState, mutation, proxy};
 
@@ -48,7 +48,7 @@ const COOKIE: &str = "session";
 #[derive(Clone)]
 struct ConsoleSession {
     credentials: Credentials,
-    viewer: ConsoleUserContext,
+    user_context: ConsoleUserContext,
     last_used_at: Instant,
     /// When the brokers were last asked about the credentials.
     verified_at: Instant,
@@ -88,9 +88,9 @@ impl ConsoleSessionStore {
         let session = self.find(is_wanted)?;
         let interval = app.settings.session_check_interval;
         if session.verified_at.elapsed() < interval.unwrap_or(SESSION_CHECK_INTERVAL) {
-            return Some(session.viewer);
+            return Some(session.user_context);
         }
-        let is_refused = is_refused(app, &session.viewer).await;
+        let is_refused = is_refused(app, &session.user_context).await;
         self.by_cookie.lock().retain(|_, other| {
             let is_same = other.credentials == session.credentials;
             if is_same {
@@ -98,7 +98,7 @@ impl ConsoleSessionStore {
             }
             !(is_same && is_refused)
         });
-        (!is_refused).then_some(session.viewer)
+        (!is_refused).then_some(session.user_context)
     }
 
     fn begin(
@@ -108,12 +108,12 @@ impl ConsoleSessionStore {
     ) -> Result<(String, ConsoleUserContext), ConsolePageError> {
         // All sessions of a user share the responses of the brokers.
         let other = self.find(|_, session| session.credentials == credentials);
-        let cluster = other.map(|session| session.viewer.cluster);
+        let cluster = other.map(|session| session.user_context.cluster);
         let viewer = ConsoleUserContext::new(app, &credentials, false, cluster)?;
         let key = secret()?;
         let session = ConsoleSession {
             credentials,
-            viewer: viewer.clone(),
+            user_context: viewer.clone(),
             last_used_at: Instant::now(),
             verified_at: Instant::now(),
         };
@@ -123,7 +123,7 @@ impl ConsoleSessionStore {
             .map(|(key, session)| {
                 (
                     key.as_str(),
-                    session.viewer.user.as_str(),
+                    session.user_context.user.as_str(),
                     session.last_used_at,
                 )
             })
@@ -198,7 +198,7 @@ pub(super) async fn check(
     let query = request.uri().query().unwrap_or_default();
     let is_json = request
         .extensions()
-        .get::<JsonRequested>()
+        .get::<JsonFormatRequestedFlag>()
         .is_some_and(|j| j.0)
         || query.split('&').any(|pair| pair == "format=json");
     if viewer.is_none()
@@ -263,10 +263,10 @@ async fn authenticate(
         .iter()
         .map(|(_, address)| admin.sign_in(address, credentials.clone()));
     let responses: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-    if responses.contains(&SignInOutcome::Known) {
+    if responses.contains(&CredentialCheckOutcome::Known) {
         return app.sessions.begin(app, credentials);
     }
-    if responses.contains(&SignInOutcome::Refused) {
+    if responses.contains(&CredentialCheckOutcome::Refused) {
         tokio::time::sleep(FAILED_LOGIN_DELAY).await;
         let why = "The brokers do not know this user with this password.";
         return Err(ConsolePageError::new(StatusCode::UNAUTHORIZED, why));
@@ -331,7 +331,7 @@ pub(super) async fn log_out(
     let key = cookie(&headers, COOKIE).unwrap_or_default();
     if let Some(session) = app.sessions.find(|known, _| known == key) {
         // Ending a session needs no more proof than beginning one.
-        let tokens = [session.viewer.csrf_token.as_str(), &app.csrf_token];
+        let tokens = [session.user_context.csrf_token.as_str(), &app.csrf_token];
         if let Err(problem) = mutation::read(request, &headers, &tokens).await {
             return problem.show(&visit);
         }

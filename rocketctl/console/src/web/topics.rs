@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use admin::{
-    AdminError, BrokerTopicConfigDiff, SendResult, TopicChangeReport, TopicPatch, publish_queues,
-    route_brokers, select_broker_addr, send_to, unique_id,
+    AdminError, BrokerTopicConfigDiff, SendResult, TopicChangeResultsByServer, TopicConfigPatch,
+    publish_queues, route_brokers, select_broker_addr, send_to, unique_id,
 };
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -14,7 +14,7 @@ use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig, TopicRouteData, TopicSt
 use protocol::message::{property, push_property};
 use serde::Serialize;
 
-use super::mutation::{ConsoleMutationOutcome, ConsoleMutationRequest, MutationResultsPage};
+use super::mutation::{ClusterChangeFormRequest, ClusterChangeOutcome, ClusterChangeResultsPage};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::{check_name, lite};
 use crate::cache::{AdminResponseCacheReader, CachedAdminResponse, DETAIL_TTL, LIST_TTL};
@@ -220,7 +220,7 @@ pub(super) async fn preview_delete(
     visit.show("delete.html", &DeleteTopicPreview { topic, unconsumed })
 }
 
-pub(super) async fn delete(Path(name): Path<String>, change: ConsoleMutationRequest) -> Response {
+pub(super) async fn delete(Path(name): Path<String>, change: ClusterChangeFormRequest) -> Response {
     if change.get("name") != name {
         return ConsolePageError::bad_request("Type the name of the topic to delete it.")
             .show(&change.context);
@@ -236,7 +236,7 @@ pub(super) async fn delete(Path(name): Path<String>, change: ConsoleMutationRequ
     let (brokers, addresses): (Vec<_>, Vec<_>) = masters.into_iter().unzip();
     let results = outcomes(brokers, admin.delete_topic(&addresses, &name, None).await);
     change.context.cluster.invalidate(&name);
-    change.results(&MutationResultsPage::new(
+    change.results(&ClusterChangeResultsPage::new(
         "Delete topic",
         &name,
         "/topics".to_owned(),
@@ -245,7 +245,7 @@ pub(super) async fn delete(Path(name): Path<String>, change: ConsoleMutationRequ
 }
 
 /// The settings that are filled in.
-fn settings(change: &ConsoleMutationRequest) -> Result<TopicPatch, ConsolePageError> {
+fn settings(change: &ClusterChangeFormRequest) -> Result<TopicConfigPatch, ConsolePageError> {
     let queues = change
         .number::<i32>("queues")
         .filter(|queues| (1..=MAX_QUEUES).contains(queues));
@@ -254,17 +254,17 @@ fn settings(change: &ConsoleMutationRequest) -> Result<TopicPatch, ConsolePageEr
             "A topic has 1 to {MAX_QUEUES} queues on each broker."
         )));
     }
-    let mut patch = TopicPatch {
+    let mut patch = TopicConfigPatch {
         read_queues: queues,
         write_queues: queues,
-        keeps_read_queues: true,
+        never_shrinks_read_queues: true,
         perm: match change.get("perm") {
             "r" => Some(PERM_READ),
             "w" => Some(PERM_WRITE),
             "rw" => Some(PERM_READ | PERM_WRITE),
             _ => None,
         },
-        ..TopicPatch::default()
+        ..TopicConfigPatch::default()
     };
     if let kind @ ("FIFO" | "DELAY" | "TRANSACTION" | "LITE") = change.get("type") {
         patch.attributes = BTreeMap::from([("message.type".to_owned(), kind.to_owned())]);
@@ -274,7 +274,7 @@ fn settings(change: &ConsoleMutationRequest) -> Result<TopicPatch, ConsolePageEr
 
 /// What a form would do on these brokers. They are asked, because the cache may be outdated.
 async fn plan(
-    change: &ConsoleMutationRequest,
+    change: &ClusterChangeFormRequest,
     name: &str,
     masters: &BTreeMap<String, String>,
 ) -> Result<Vec<BrokerTopicConfigDiff>, ConsolePageError> {
@@ -286,7 +286,7 @@ async fn plan(
 }
 
 async fn apply(
-    change: &ConsoleMutationRequest,
+    change: &ClusterChangeFormRequest,
     title: &'static str,
     name: &str,
     masters: BTreeMap<String, String>,
@@ -295,7 +295,7 @@ async fn apply(
     let admin = change.context.cluster.admin();
     let report = admin.apply_topic_changes(changes).await;
     change.context.cluster.invalidate(name);
-    change.results(&MutationResultsPage::new(
+    change.results(&ClusterChangeResultsPage::new(
         title,
         name,
         format!("/topics/{}", encoded(name)),
@@ -303,7 +303,7 @@ async fn apply(
     ))
 }
 
-pub(super) async fn create(change: ConsoleMutationRequest) -> Response {
+pub(super) async fn create(change: ClusterChangeFormRequest) -> Response {
     let name = change.get("name");
     if let Err(problem) = check_name(name) {
         return problem.show(&change.context);
@@ -324,7 +324,7 @@ pub(super) async fn create(change: ConsoleMutationRequest) -> Response {
     problem.show(&change.context)
 }
 
-pub(super) async fn change(Path(name): Path<String>, change: ConsoleMutationRequest) -> Response {
+pub(super) async fn change(Path(name): Path<String>, change: ClusterChangeFormRequest) -> Response {
     let masters = match route(&change.reader(), &name).await {
         Ok(route) => route_brokers(&route),
         Err(problem) => return problem.show(&change.context),
@@ -361,7 +361,7 @@ pub(super) enum ConsoleSendError {
     NotAcknowledged { detail: String },
 }
 
-pub(super) async fn send(Path(name): Path<String>, change: ConsoleMutationRequest) -> Response {
+pub(super) async fn send(Path(name): Path<String>, change: ClusterChangeFormRequest) -> Response {
     let cache = change.reader();
     let route = match route(&cache, &name).await {
         Ok(route) => route,
@@ -429,11 +429,11 @@ pub(super) async fn send(Path(name): Path<String>, change: ConsoleMutationReques
         send_outcome(&sent, detail)
     });
     let target = format!("{} {}", queue.broker_name, queue.queue_id);
-    change.results(&MutationResultsPage::new(
+    change.results(&ClusterChangeResultsPage::new(
         "Send message",
         &name,
         back,
-        vec![ConsoleMutationOutcome::new(target, result)],
+        vec![ClusterChangeOutcome::new(target, result)],
     ))
 }
 
@@ -453,14 +453,17 @@ pub(super) fn encoded(name: &str) -> String {
         .replace('+', "%20")
 }
 
-fn outcomes<T>(brokers: Vec<String>, report: TopicChangeReport<T>) -> Vec<ConsoleMutationOutcome> {
+fn outcomes<T>(
+    brokers: Vec<String>,
+    report: TopicChangeResultsByServer<T>,
+) -> Vec<ClusterChangeOutcome> {
     let name_servers = report
-        .name_servers
+        .name_server_result
         .map(|result| ("name servers".to_owned(), result.map(drop)));
     brokers
         .into_iter()
-        .zip(report.brokers)
+        .zip(report.broker_results)
         .chain(name_servers)
-        .map(|(server, result)| ConsoleMutationOutcome::new(server, result.map(|()| String::new())))
+        .map(|(server, result)| ClusterChangeOutcome::new(server, result.map(|()| String::new())))
         .collect()
 }

@@ -21,7 +21,7 @@ const PORT_INDEX: usize = 6;
 
 /// A command of `rocketctl` that belongs to a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LocalContainerSpec {
+pub(crate) struct LocalHelperContainerSpec {
     pub(crate) args: Vec<String>,
     pub(crate) env: BTreeMap<String, String>,
     pub(crate) files: BTreeMap<PathBuf, String>,
@@ -35,7 +35,7 @@ pub(super) fn is_ours(container: &Container, name: &str) -> bool {
 }
 
 /// The arguments of [`super::make_pod`].
-pub(super) struct LocalContainerPlanner<'a> {
+pub(super) struct LocalHelperContainerPlanner<'a> {
     pub(super) pod: &'a LocalPodWithAddress<'a>,
     pub(super) all_pods: &'a [LocalPodWithAddress<'a>],
     pub(super) objects: &'a DesiredKubeObjects,
@@ -44,16 +44,18 @@ pub(super) struct LocalContainerPlanner<'a> {
     pub(super) directory: &'a Path,
 }
 
-impl LocalContainerPlanner<'_> {
+impl LocalHelperContainerPlanner<'_> {
     fn sidecar_address(&self, pod: &LocalPodWithAddress<'_>) -> Result<String> {
-        let port = self
-            .addresses
-            .port(pod.network_slot, PORT_INDEX, u16::try_from(BACKUP_PORT)?);
+        let port = self.addresses.port(
+            pod.loopback_address_index,
+            PORT_INDEX,
+            u16::try_from(BACKUP_PORT)?,
+        );
         Ok(SocketAddr::new(pod.ip, port).to_string())
     }
 
     /// The container with this name, if the pod has it.
-    pub(super) fn plan(&self, name: &str) -> Result<Option<LocalContainerSpec>> {
+    pub(super) fn plan(&self, name: &str) -> Result<Option<LocalHelperContainerSpec>> {
         let spec = pod_spec(self.pod)?;
         let mut all = spec
             .init_containers
@@ -68,9 +70,9 @@ impl LocalContainerPlanner<'_> {
             .map(|mount| (mount.mount_path.clone(), own.join(&mount.name)))
             .collect();
         let variables = container.env.as_deref().unwrap_or_default();
-        let mut local = LocalContainerSpec {
+        let mut local = LocalHelperContainerSpec {
             env: environment(self.pod, variables, self.secrets),
-            ..LocalContainerSpec::default()
+            ..LocalHelperContainerSpec::default()
         };
         // The directory of the cluster is in that of its namespace.
         let root = self

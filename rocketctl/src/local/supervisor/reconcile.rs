@@ -27,7 +27,7 @@ use operator_executor::{
 use remoting::RemotingClient;
 
 use super::LocalClusterSupervisor;
-use crate::local::plan::{self as local_plan, LocalPodSpec, ServerKind};
+use crate::local::plan::{self as local_plan, LocalPodProgramKind, LocalPodSpec};
 use crate::manifest::ClusterManifest;
 use crate::state::secrets::{self, KubeSecretsByName, LocalClusterCredentials};
 use crate::state::{LocalClusterPhase, LocalPodPhase, LocalPodState};
@@ -40,7 +40,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const CURRENT_REVISION: &str = "current";
 
 /// Users and TLS change in steps, so that the servers reach each other at any time.
-struct SecurityRolloutStep {
+struct AuthAndTlsRolloutStep {
     settings: SecuritySettings,
     secrets: KubeSecretsByName,
     admin: Arc<dyn ClusterAdmin>,
@@ -169,7 +169,7 @@ impl LocalClusterSupervisor {
                 .collect();
             last.failover = self.directory.failover()?;
             last.broker.migration = self.directory.migration()?;
-            self.objects = build(&last);
+            self.applied_objects = build(&last);
         }
         Ok(())
     }
@@ -179,10 +179,13 @@ impl LocalClusterSupervisor {
         &self,
         manifest: &ClusterManifest,
         observed: &ObservedCluster,
-    ) -> Result<SecurityRolloutStep> {
+    ) -> Result<AuthAndTlsRolloutStep> {
         let mut cluster = manifest.cluster.clone();
         cluster.security = effective_security(&cluster, observed);
-        let (path, users) = (&self.directory.path, manifest.metadata.users());
+        let (path, users) = (
+            &self.directory.path,
+            manifest.topics_groups_and_users.users(),
+        );
         let now = jiff::Timestamp::now().as_second();
         let secrets = secrets::prepare(path, &cluster, &manifest.secrets, &users, now, true)?;
         let access = LocalClusterCredentials::new(path, &cluster.name, &cluster.security);
@@ -202,7 +205,7 @@ impl LocalClusterSupervisor {
             s.scale_in = None;
             s.access = access;
         });
-        Ok(SecurityRolloutStep {
+        Ok(AuthAndTlsRolloutStep {
             settings: cluster.security,
             secrets,
             admin: RemotingClusterAdmin::default().with_client(&RemotingClient::new(config)),
@@ -210,12 +213,12 @@ impl LocalClusterSupervisor {
     }
 
     fn desired_pod(&self, name: &str) -> Option<&Arc<LocalPodSpec>> {
-        self.desired.iter().find(|pod| pod.name == name)
+        self.desired_pods.iter().find(|pod| pod.name == name)
     }
 
     /// What Kubernetes would report.
     fn observe_pods(&self) -> ObservedCluster {
-        let mut stateful_sets = self.objects.stateful_sets.clone();
+        let mut stateful_sets = self.applied_objects.stateful_sets.clone();
         for set in &mut stateful_sets {
             set.status = Some(StatefulSetStatus {
                 update_revision: Some(CURRENT_REVISION.to_owned()),
@@ -230,12 +233,12 @@ impl LocalClusterSupervisor {
             stateful_sets,
             pods: states.iter().filter_map(|p| self.observe_pod(p)).collect(),
             broker_ips: self
-                .desired
+                .desired_pods
                 .iter()
                 .map(|pod| (pod.name.clone(), pod.address.ip().to_string()))
                 .collect(),
             dynamic_keys: self
-                .objects
+                .applied_objects
                 .config_maps
                 .iter()
                 .filter_map(|map| {
@@ -283,7 +286,7 @@ impl LocalClusterSupervisor {
             if let (Some(report), Some(handle)) = (&mut pod.server, self.pods.get(&pod.name)) {
                 report.config_hash.clone_from(&handle.pod.config_hash);
                 report.registered |= has_old_list(&handle.pod);
-                pod.ready |= lists_change && handle.pod.program == ServerKind::NameServer;
+                pod.ready |= lists_change && handle.pod.program == LocalPodProgramKind::NameServer;
             }
         }
     }
@@ -316,7 +319,9 @@ impl LocalClusterSupervisor {
                 .get(&pod.name)
                 .is_some_and(|handle| handle.pod == *pod || !handle.pod.needs_no_restart(pod))
         };
-        if self.objects == plan.objects && self.desired == desired && desired.iter().all(is_applied)
+        if self.applied_objects == plan.objects
+            && self.desired_pods == desired
+            && desired.iter().all(is_applied)
         {
             return Ok(false);
         }
@@ -328,7 +333,7 @@ impl LocalClusterSupervisor {
         directory.replace("hosts", local.hosts_file.as_bytes())?;
         let name_servers = local.name_servers.iter().map(ToString::to_string).collect();
         self.status_store.change(|s| s.name_servers = name_servers);
-        (self.objects, self.desired) = (plan.objects.clone(), desired.clone());
+        (self.applied_objects, self.desired_pods) = (plan.objects.clone(), desired.clone());
         self.remove_surplus_pods().await;
         for pod in &desired {
             match self.pods.get_mut(&pod.name) {
@@ -339,7 +344,7 @@ impl LocalClusterSupervisor {
                 None => {
                     self.start(pod);
                     // Brokers register at once if the name servers listen already.
-                    if pod.program == ServerKind::NameServer {
+                    if pod.program == LocalPodProgramKind::NameServer {
                         self.status_store.wait_for_pod(&pod.name, |p| p.live).await;
                     }
                 }
@@ -384,14 +389,16 @@ impl LocalClusterSupervisor {
     async fn apply_metadata(
         &self,
         manifest: &ClusterManifest,
-        step: &SecurityRolloutStep,
+        step: &AuthAndTlsRolloutStep,
     ) -> Result<()> {
         // Without access control brokers have no users, whatever Secrets are in the file.
         let no_secrets = KubeSecretsByName::new();
         let (secrets, gone) = match manifest.cluster.security.authentication {
             Some(_) => {
-                let in_use =
-                    secrets::user_secret_names(&manifest.cluster, &manifest.metadata.users());
+                let in_use = secrets::user_secret_names(
+                    &manifest.cluster,
+                    &manifest.topics_groups_and_users.users(),
+                );
                 let gone = secrets::removed_users(&self.directory.path, &in_use);
                 (&step.secrets, gone)
             }
@@ -399,7 +406,7 @@ impl LocalClusterSupervisor {
         };
         let name_servers = self.status_store.state().name_servers.join(";");
         let users = gone.values().cloned().collect();
-        let topics = &manifest.metadata;
+        let topics = &manifest.topics_groups_and_users;
         topics
             .apply(&name_servers, secrets, &manifest.cluster, &users)
             .await?;

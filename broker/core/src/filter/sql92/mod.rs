@@ -32,9 +32,9 @@ const CACHED_PROPERTIES: usize = 8;
 pub struct SqlExpression {
     root: SqlNode,
     /// The properties that it names, each once.
-    properties: Vec<MessagePropertyFinder>,
+    property_finders: Vec<MessagePropertyFinder>,
     /// The first word that was not read ([`Self::first_ignored_word`]).
-    first_ignored_word: Option<String>,
+    first_unparsed_word: Option<String>,
     /// The memory of `properties`.
     properties_bytes: usize,
 }
@@ -105,14 +105,14 @@ enum SqlValue<'m> {
 }
 
 /// The properties of one message.
-struct EvaluationContext<'m> {
+struct SqlEvaluationContext<'m> {
     finders: &'m [MessagePropertyFinder],
     properties: &'m [u8],
     /// What was found. It is empty if the message does not have the property.
     cached_values: [Cell<Option<&'m [u8]>>; CACHED_PROPERTIES],
 }
 
-impl<'m> EvaluationContext<'m> {
+impl<'m> SqlEvaluationContext<'m> {
     /// The text of a property; an empty one does not exist.
     fn get(&self, name: usize) -> Option<&'m [u8]> {
         let find = || self.finders.get(name)?.find(self.properties);
@@ -137,7 +137,7 @@ impl SqlExpression {
     /// The word at which reading ended, if something is left behind a whole expression. Upstream
     /// ignores the rest without a word, and a running consumer may depend on it.
     pub fn first_ignored_word(&self) -> Option<&str> {
-        self.first_ignored_word.as_deref()
+        self.first_unparsed_word.as_deref()
     }
 
     /// About how much memory it has allocated.
@@ -149,8 +149,8 @@ impl SqlExpression {
 
     /// Whether a message with these properties, as they are stored, is wanted.
     pub fn matches(&self, properties: &[u8]) -> bool {
-        let message = EvaluationContext {
-            finders: &self.properties,
+        let message = SqlEvaluationContext {
+            finders: &self.property_finders,
             properties,
             cached_values: Default::default(),
         };
@@ -160,7 +160,7 @@ impl SqlExpression {
 
 impl SqlNode {
     /// A condition's result; `None` is unknown.
-    fn evaluate<'m>(&'m self, message: &EvaluationContext<'m>) -> Option<bool> {
+    fn evaluate<'m>(&'m self, message: &SqlEvaluationContext<'m>) -> Option<bool> {
         match self {
             Self::Flag(name) => message.get(*name).map(|_| false),
             Self::Not(condition) => condition.evaluate(message).map(|holds| !holds),
@@ -221,7 +221,7 @@ impl SqlNode {
         }
     }
 
-    fn value<'m>(&'m self, message: &EvaluationContext<'m>) -> SqlValue<'m> {
+    fn value<'m>(&'m self, message: &SqlEvaluationContext<'m>) -> SqlValue<'m> {
         match self {
             Self::Null => SqlValue::Null,
             Self::Bool(value) => SqlValue::Bool(*value),
@@ -289,7 +289,7 @@ impl SqlLogicalOperands {
 
     /// The result of AND (`decisive` false) or OR (true): one decisive condition decides, whatever
     /// the others are. Else one that is unknown makes all unknown.
-    fn evaluate<'m>(&'m self, message: &EvaluationContext<'m>, decisive: bool) -> Option<bool> {
+    fn evaluate<'m>(&'m self, message: &SqlEvaluationContext<'m>, decisive: bool) -> Option<bool> {
         let likely = self.last_decisive_index.load(Relaxed);
         let mut result = Some(!decisive);
         let others = (0..self.operands.len()).filter(|at| *at != likely);

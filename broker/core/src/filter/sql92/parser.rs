@@ -128,7 +128,7 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
         Some(word) if root.is_never_true() => Err(SqlSyntaxError::UnknownOperator(word)),
         first_ignored_word => Ok(SqlExpression {
             root,
-            properties: parser
+            property_finders: parser
                 .property_names
                 .iter()
                 .map(|name| MessagePropertyFinder::new(name))
@@ -136,7 +136,7 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
             properties_bytes: (parser.property_names.iter())
                 .map(|name| size_of::<MessagePropertyFinder>() + ALLOCATION_BYTES + name.len())
                 .sum(),
-            first_ignored_word,
+            first_unparsed_word: first_ignored_word,
         }),
     }
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use protocol::lite::parse_queue_name;
 use store::LightQueueMap;
 
-use super::{ConsumerOffsetManager, ConsumerTopicOffsets, ConsumerTopicOffsetsMutex};
+use super::{ConsumerGroupTopicOffsets, ConsumerGroupTopicOffsetsMutex, ConsumerOffsetManager};
 
 /// With more idle offsets than this, the JSON file and the response to 43 leave them out while the
 /// state log has them. It is the number of light queues that Apache's broker allowed before 5.5.
@@ -26,14 +26,14 @@ pub(super) type LightQueueOffsetsByGroup = HashMap<Box<str>, LightQueueMap<i64>>
 
 /// Groups and light queues that have a cell.
 #[derive(Debug, Default)]
-pub(super) struct ActiveLightQueueOffsetKeys {
-    new: Vec<(Box<str>, Box<str>)>,
-    still_in_use: VecDeque<(Box<str>, Box<str>)>,
+pub(super) struct LightQueueOffsetCompactionQueue {
+    new_keys: Vec<(Box<str>, Box<str>)>,
+    keys_to_retry: VecDeque<(Box<str>, Box<str>)>,
 }
 
 /// Where the offsets of a group on a topic are.
-pub(super) enum ActiveOrIdleConsumerOffsets {
-    Cell(Arc<ConsumerTopicOffsetsMutex>),
+pub(super) enum FullOrCompactConsumerOffsets {
+    Cell(Arc<ConsumerGroupTopicOffsetsMutex>),
     /// The offset of queue 0, if there is one.
     Idle(Option<i64>),
 }
@@ -76,28 +76,28 @@ fn count(table: &LightQueueOffsetsByGroup) -> usize {
     table.values().map(LightQueueMap::len).sum()
 }
 
-impl ConsumerTopicOffsets {
+impl ConsumerGroupTopicOffsets {
     /// The value that says everything about these offsets, or -1 if there is nothing to say.
     pub(super) fn as_idle(&self) -> Option<i64> {
         let offset = self.committed.get(&0).copied().unwrap_or(-1);
         let is_idle = self.committed.keys().all(|id| *id == 0)
             && (self.pulled.iter()).all(|(id, pulled)| *id == 0 && *pulled <= offset.max(0))
             && self.pending_resets.is_empty()
-            && self.slave_commit_bases.is_empty()
-            && self.unlogged_queue_ids.is_empty();
+            && self.master_offsets_at_slave_commit.is_empty()
+            && self.queue_ids_pending_state_log.is_empty();
         is_idle.then_some(offset)
     }
 }
 
 impl ConsumerOffsetManager {
     #[inline]
-    pub(super) fn place(&self, group: &str, topic: &str) -> ActiveOrIdleConsumerOffsets {
-        let groups = self.groups.read();
+    pub(super) fn place(&self, group: &str, topic: &str) -> FullOrCompactConsumerOffsets {
+        let groups = self.offsets_by_group.read();
         match groups.get(group).and_then(|topics| topics.get(topic)) {
-            Some(cell) => ActiveOrIdleConsumerOffsets::Cell(Arc::clone(cell)),
+            Some(cell) => FullOrCompactConsumerOffsets::Cell(Arc::clone(cell)),
             None => {
-                let idle = self.idle_light_offsets.read();
-                ActiveOrIdleConsumerOffsets::Idle(
+                let idle = self.compact_light_queue_offsets.read();
+                FullOrCompactConsumerOffsets::Idle(
                     idle.get(group).and_then(|of| of.get(topic)).copied(),
                 )
             }
@@ -106,11 +106,11 @@ impl ConsumerOffsetManager {
 
     /// A new cell, with the idle offset if there is one. The table of cells must be locked for
     /// writing.
-    pub(super) fn new_cell(&self, group: &str, topic: &str) -> Arc<ConsumerTopicOffsetsMutex> {
-        let cell = ConsumerTopicOffsetsMutex::default();
+    pub(super) fn new_cell(&self, group: &str, topic: &str) -> Arc<ConsumerGroupTopicOffsetsMutex> {
+        let cell = ConsumerGroupTopicOffsetsMutex::default();
         if store::is_light_queue(topic) {
-            (self.active_light_queue_keys.lock().new).push((group.into(), topic.into()));
-            let idle = take_idle(&mut self.idle_light_offsets.write(), group, topic);
+            (self.light_queue_compaction_queue.lock().new_keys).push((group.into(), topic.into()));
+            let idle = take_idle(&mut self.compact_light_queue_offsets.write(), group, topic);
             (cell.offsets.lock().committed).extend(idle.map(|offset| (0, offset)));
         }
         Arc::new(cell)
@@ -121,9 +121,9 @@ impl ConsumerOffsetManager {
     pub(super) fn activate(
         &self,
         select: impl Fn(&str, i64) -> bool,
-    ) -> Vec<Arc<ConsumerTopicOffsetsMutex>> {
+    ) -> Vec<Arc<ConsumerGroupTopicOffsetsMutex>> {
         let mut keys = Vec::new();
-        for (group, queues) in self.idle_light_offsets.read().iter() {
+        for (group, queues) in self.compact_light_queue_offsets.read().iter() {
             queues.visit(|queue, offset| {
                 keys.extend(select(queue, *offset).then(|| (group.clone(), queue.to_owned())));
             });
@@ -137,14 +137,16 @@ impl ConsumerOffsetManager {
     /// this, so that it does not happen while the log reads or replaces all offsets.
     pub(crate) fn release_light_cells(&self) {
         let keys = {
-            let ActiveLightQueueOffsetKeys { new, still_in_use } =
-                &mut *self.active_light_queue_keys.lock();
+            let LightQueueOffsetCompactionQueue {
+                new_keys: new,
+                keys_to_retry: still_in_use,
+            } = &mut *self.light_queue_compaction_queue.lock();
             let mut keys = std::mem::take(new);
             keys.extend(still_in_use.drain(..still_in_use.len().min(RETRIED_CELLS)));
             keys
         };
         for page in keys.chunks(PAGE) {
-            let mut groups = self.groups.write();
+            let mut groups = self.offsets_by_group.write();
             for (group, queue) in page {
                 let Some(topics) = groups.get_mut(group) else {
                     continue;
@@ -155,11 +157,16 @@ impl ConsumerOffsetManager {
                 let is_used = Arc::strong_count(cell) > 1;
                 let idle = (!is_used).then(|| cell.offsets.lock().as_idle());
                 let Some(offset) = idle.flatten() else {
-                    (self.active_light_queue_keys.lock().still_in_use)
+                    (self.light_queue_compaction_queue.lock().keys_to_retry)
                         .push_back((group.clone(), queue.clone()));
                     continue;
                 };
-                set_idle(&mut self.idle_light_offsets.write(), group, queue, offset);
+                set_idle(
+                    &mut self.compact_light_queue_offsets.write(),
+                    group,
+                    queue,
+                    offset,
+                );
                 topics.remove(queue);
                 if topics.is_empty() {
                     groups.remove(group);
@@ -172,7 +179,7 @@ impl ConsumerOffsetManager {
     /// Commits go on meanwhile; those offsets have cells afterwards.
     pub(crate) fn visit_idle(&self, mut each: impl FnMut(&str, Vec<(String, i64)>)) {
         let mut keys = Vec::new();
-        for (group, queues) in self.idle_light_offsets.read().iter() {
+        for (group, queues) in self.compact_light_queue_offsets.read().iter() {
             keys.extend((queues.parents()).map(|parent| (group.clone(), parent.to_owned())));
         }
         keys.sort();
@@ -181,7 +188,7 @@ impl ConsumerOffsetManager {
             while let Some(at) = cursor {
                 let mut page = Vec::new();
                 cursor = self
-                    .idle_light_offsets
+                    .compact_light_queue_offsets
                     .read()
                     .get(group)
                     .and_then(|queues| {
@@ -201,13 +208,13 @@ impl ConsumerOffsetManager {
             .filter_map(|queue| Some(parse_queue_name(queue)?.0))
             .collect();
         let mut groups = BTreeSet::new();
-        for (group, idle) in self.idle_light_offsets.read().iter() {
+        for (group, idle) in self.compact_light_queue_offsets.read().iter() {
             if idle.parents().any(|parent| parents.contains(parent)) {
                 groups.insert(group.clone());
             }
         }
-        let keys = self.active_light_queue_keys.lock();
-        for (group, queue) in keys.new.iter().chain(&keys.still_in_use) {
+        let keys = self.light_queue_compaction_queue.lock();
+        for (group, queue) in keys.new_keys.iter().chain(&keys.keys_to_retry) {
             let is_of_parent = |(parent, _)| parents.contains(parent);
             if parse_queue_name(queue).is_some_and(is_of_parent) && !groups.contains(group) {
                 groups.insert(group.clone());
@@ -218,7 +225,7 @@ impl ConsumerOffsetManager {
             for queue in queues {
                 if !matches!(
                     self.place(group, queue),
-                    ActiveOrIdleConsumerOffsets::Idle(None)
+                    FullOrCompactConsumerOffsets::Idle(None)
                 ) {
                     let cell = self.cell_or_insert(group, queue);
                     let mut offsets = cell.offsets.lock();
@@ -236,9 +243,9 @@ impl ConsumerOffsetManager {
     /// Number of consumer offsets on light queues, of all groups. It is approximate while they
     /// change.
     pub fn light_offset_count(&self) -> usize {
-        let idle = count(&self.idle_light_offsets.read());
-        let keys = self.active_light_queue_keys.lock();
-        idle + keys.new.len() + keys.still_in_use.len()
+        let idle = count(&self.compact_light_queue_offsets.read());
+        let keys = self.light_queue_compaction_queue.lock();
+        idle + keys.new_keys.len() + keys.keys_to_retry.len()
     }
 
     /// Sets whether the state log has all offsets.
@@ -248,14 +255,15 @@ impl ConsumerOffsetManager {
 
     /// Makes the file have all offsets of light queues from now on, however many they are.
     pub fn export_light_offsets(&self) {
-        self.exports_light_offsets.store(true, Ordering::Relaxed);
+        self.exports_light_queue_offsets
+            .store(true, Ordering::Relaxed);
         self.dirty.store(true, Ordering::Relaxed);
     }
 
     /// Whether the JSON form leaves out the offsets of light queues.
     pub(super) fn omits_light_offsets(&self) -> bool {
         self.uses_state_log.load(Ordering::Relaxed)
-            && !self.exports_light_offsets.load(Ordering::Relaxed)
+            && !self.exports_light_queue_offsets.load(Ordering::Relaxed)
             && self.light_offset_count() > MAX_EXPORTED
     }
 }

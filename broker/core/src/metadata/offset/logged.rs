@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use serde::{Deserialize, Serialize};
 
 use super::light::{LightQueueOffsetsByGroup, remove_deleted, set_idle, take_idle};
-use super::{ConsumerOffsetManager, ConsumerTopicOffsets};
+use super::{ConsumerGroupTopicOffsets, ConsumerOffsetManager};
 use crate::metadata::merge::{self, NO_OFFSET};
 
 /// Offsets of one group on some queues of one topic.
@@ -42,7 +42,7 @@ impl StateLogConsumerOffset {
 #[derive(Debug, Default)]
 pub(crate) struct StateLogOffsetTable {
     /// By group, topic and queue id.
-    queues: HashMap<String, HashMap<String, BTreeMap<i32, StateLogConsumerOffset>>>,
+    by_group_topic_queue: HashMap<String, HashMap<String, BTreeMap<i32, StateLogConsumerOffset>>>,
     /// Those of light queues that can be idle; [`NO_OFFSET`] if they are removed.
     pub(super) light_queues: LightQueueOffsetsByGroup,
 }
@@ -66,14 +66,18 @@ impl StateLogOffsetTable {
             others.push((queue_id, logged));
         }
         if !others.is_empty() {
-            let topics = self.queues.entry(row.group).or_default();
+            let topics = self.by_group_topic_queue.entry(row.group).or_default();
             topics.entry(row.topic).or_default().extend(others);
         }
     }
 
     /// Sets an offset on a light queue for which no reset waits.
     pub(crate) fn push_light(&mut self, group: &str, queue: &str, offset: i64) {
-        if let Some(queues) = self.queues.get_mut(group).and_then(|of| of.get_mut(queue)) {
+        if let Some(queues) = self
+            .by_group_topic_queue
+            .get_mut(group)
+            .and_then(|of| of.get_mut(queue))
+        {
             queues.remove(&0);
         }
         let queues = match self.light_queues.get_mut(group) {
@@ -85,7 +89,7 @@ impl StateLogOffsetTable {
 
     /// Also removes the offsets on its lite topics.
     pub(crate) fn remove_topic(&mut self, topic: &str) {
-        for topics in self.queues.values_mut() {
+        for topics in self.by_group_topic_queue.values_mut() {
             topics.retain(|name, _| name != topic && !super::is_lite_queue_of(name, topic));
         }
         for queues in self.light_queues.values_mut() {
@@ -94,16 +98,16 @@ impl StateLogOffsetTable {
     }
 
     pub(crate) fn remove_group(&mut self, group: &str) {
-        self.queues.remove(group);
+        self.by_group_topic_queue.remove(group);
         self.light_queues.remove(group);
     }
 }
 
-impl ConsumerTopicOffsets {
+impl ConsumerGroupTopicOffsets {
     /// Takes the master's offset, unless one that was committed to this slave is newer.
     fn apply(&mut self, queue_id: i32, logged: StateLogConsumerOffset) {
         let own = self
-            .slave_commit_bases
+            .master_offsets_at_slave_commit
             .remove(&queue_id)
             .filter(|_| !logged.is_reset_pending);
         let offset = match (self.committed.remove(&queue_id), own) {
@@ -111,7 +115,7 @@ impl ConsumerTopicOffsets {
             _ => logged.offset,
         };
         if offset != logged.offset {
-            self.slave_commit_bases
+            self.master_offsets_at_slave_commit
                 .insert(queue_id, logged.offset.unwrap_or(NO_OFFSET));
         }
         self.pending_resets.remove(&queue_id);
@@ -152,9 +156,9 @@ impl ConsumerOffsetManager {
     /// have left them out.
     pub(crate) fn restore_omitted(&self, mut logged: StateLogOffsetTable) {
         remove_deleted(&mut logged.light_queues);
-        let _groups = self.groups.write();
+        let _groups = self.offsets_by_group.write();
         if self.light_offset_count() == 0 {
-            *self.idle_light_offsets.write() = logged.light_queues;
+            *self.compact_light_queue_offsets.write() = logged.light_queues;
         }
     }
 
@@ -162,11 +166,11 @@ impl ConsumerOffsetManager {
     /// older than it. `None` if the table comes from a file that another program has written, which
     /// makes it newer than the whole log.
     pub(crate) fn state_log_offset(&self) -> Option<i64> {
-        *self.state_log_offset.lock()
+        *self.state_log_resume_queue_offset.lock()
     }
 
     pub(crate) fn set_state_log_offset(&self, offset: i64) {
-        if self.state_log_offset.lock().replace(offset) != Some(offset) {
+        if self.state_log_resume_queue_offset.lock().replace(offset) != Some(offset) {
             self.dirty.store(true, Ordering::Relaxed);
         }
     }
@@ -174,18 +178,18 @@ impl ConsumerOffsetManager {
     pub(super) fn mark_unlogged(
         &self,
         (group, topic): (&str, &str),
-        offsets: &mut ConsumerTopicOffsets,
+        offsets: &mut ConsumerGroupTopicOffsets,
         queue_id: i32,
     ) {
         if self.is_replica() {
             return;
         }
-        if offsets.unlogged_queue_ids.is_empty() {
-            self.unlogged_group_topics
+        if offsets.queue_ids_pending_state_log.is_empty() {
+            self.group_topics_pending_state_log
                 .lock()
                 .push((group.into(), topic.into()));
         }
-        offsets.unlogged_queue_ids.insert(queue_id);
+        offsets.queue_ids_pending_state_log.insert(queue_id);
     }
 
     /// Whether offsets may have been committed to this slave that its master does not have.
@@ -195,7 +199,7 @@ impl ConsumerOffsetManager {
 
     /// The commits to this slave have met the state records below this queue offset.
     pub(crate) fn slave_commits_checked_offset(&self) -> &AtomicI64 {
-        &self.slave_commits_checked_offset
+        &self.slave_commits_state_log_offset
     }
 
     /// Keeps those commits to this slave for which `keep` is true. It gets group, topic and queue
@@ -204,10 +208,10 @@ impl ConsumerOffsetManager {
         if !self.may_have_slave_commits.swap(false, Ordering::AcqRel) {
             return;
         }
-        for (group, topics) in self.groups.read().iter() {
+        for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
-                let ConsumerTopicOffsets {
-                    slave_commit_bases,
+                let ConsumerGroupTopicOffsets {
+                    master_offsets_at_slave_commit: slave_commit_bases,
                     committed,
                     ..
                 } = &mut *cell.offsets.lock();
@@ -223,28 +227,29 @@ impl ConsumerOffsetManager {
     }
 
     pub(crate) fn has_unlogged(&self) -> bool {
-        !self.unlogged_group_topics.lock().is_empty()
+        !self.group_topics_pending_state_log.lock().is_empty()
     }
 
     /// Forgets which offsets have changed, because a snapshot has or replaces all of them.
     pub(crate) fn clear_unlogged(&self) {
-        let keys = std::mem::take(&mut *self.unlogged_group_topics.lock());
+        let keys = std::mem::take(&mut *self.group_topics_pending_state_log.lock());
         for cell in keys
             .iter()
             .filter_map(|(group, topic)| self.cell(group, topic))
         {
-            cell.offsets.lock().unlogged_queue_ids.clear();
+            cell.offsets.lock().queue_ids_pending_state_log.clear();
         }
     }
 
     /// The offsets that have changed since they were last taken.
     pub(crate) fn take_unlogged(&self, queues_per_row: usize) -> Vec<ConsumerOffsetStateLogRow> {
-        let keys = std::mem::take(&mut *self.unlogged_group_topics.lock());
+        let keys = std::mem::take(&mut *self.group_topics_pending_state_log.lock());
         let mut rows = Vec::with_capacity(keys.len());
         for (group, topic) in &keys {
             if let Some(cell) = self.cell(group, topic) {
                 let mut offsets = cell.offsets.lock();
-                let queue_ids = Vec::from_iter(std::mem::take(&mut offsets.unlogged_queue_ids));
+                let queue_ids =
+                    Vec::from_iter(std::mem::take(&mut offsets.queue_ids_pending_state_log));
                 rows.extend(offsets.rows((group, topic), &queue_ids, queues_per_row));
             }
         }
@@ -266,7 +271,7 @@ impl ConsumerOffsetManager {
     /// All offsets but the [idle](Self::visit_idle) ones, sorted by group and topic.
     pub(crate) fn rows(&self, queues_per_row: usize) -> Vec<ConsumerOffsetStateLogRow> {
         let mut rows = Vec::new();
-        for (group, topics) in self.groups.read().iter() {
+        for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
                 let offsets = cell.offsets.lock();
                 let queue_ids = Vec::from_iter(offsets.committed.keys().copied());
@@ -284,10 +289,13 @@ impl ConsumerOffsetManager {
         let mut emptied = Vec::new();
         let mut light = std::mem::take(&mut table.light_queues);
         remove_deleted(&mut light);
-        let groups = self.groups.read();
+        let groups = self.offsets_by_group.read();
         for (group, topics) in groups.iter() {
             for (topic, cell) in topics {
-                let logged = table.queues.get(&**group).and_then(|of| of.get(&**topic));
+                let logged = table
+                    .by_group_topic_queue
+                    .get(&**group)
+                    .and_then(|of| of.get(&**topic));
                 let mut offsets = cell.offsets.lock();
                 let first = take_idle(&mut light, group, topic);
                 if let Some(offset) = first {
@@ -306,7 +314,7 @@ impl ConsumerOffsetManager {
                 }
             }
         }
-        let former = std::mem::replace(&mut *self.idle_light_offsets.write(), light);
+        let former = std::mem::replace(&mut *self.compact_light_queue_offsets.write(), light);
         drop((groups, former));
         self.remove_if_empty(emptied);
         self.update_from_log(&table);
@@ -317,17 +325,22 @@ impl ConsumerOffsetManager {
     pub(crate) fn update_from_log(&self, changes: &StateLogOffsetTable) {
         for (group, queues) in &changes.light_queues {
             queues.visit(|queue, offset| {
-                let groups = self.groups.read();
+                let groups = self.offsets_by_group.read();
                 match groups.get(group).and_then(|topics| topics.get(queue)) {
                     Some(cell) => {
                         (cell.offsets.lock()).apply(0, StateLogConsumerOffset::of_light(*offset))
                     }
-                    None => set_idle(&mut self.idle_light_offsets.write(), group, queue, *offset),
+                    None => set_idle(
+                        &mut self.compact_light_queue_offsets.write(),
+                        group,
+                        queue,
+                        *offset,
+                    ),
                 }
             });
             self.dirty.store(true, Ordering::Relaxed);
         }
-        for (group, topics) in &changes.queues {
+        for (group, topics) in &changes.by_group_topic_queue {
             for (topic, queues) in topics {
                 let cell = self.cell_or_insert(group, topic);
                 let mut offsets = cell.offsets.lock();

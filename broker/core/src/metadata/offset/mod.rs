@@ -20,14 +20,14 @@ use runtime::sync::{Mutex, RwLock};
 use store::{Clock, LIGHT_QUEUE_PREFIX};
 
 use self::light::{
-    ActiveLightQueueOffsetKeys, ActiveOrIdleConsumerOffsets, LightQueueOffsetsByGroup,
+    FullOrCompactConsumerOffsets, LightQueueOffsetCompactionQueue, LightQueueOffsetsByGroup,
     is_lite_queue_of, set_idle,
 };
 pub(crate) use self::logged::{ConsumerOffsetStateLogRow, StateLogOffsetTable};
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::merge;
-use crate::metadata::merge::{NO_OFFSET, OffsetTable};
+use crate::metadata::merge::{ConsumerOffsetsByTopicAtGroup, NO_OFFSET};
 
 /// As upstream's `consumerOffsetUpdateVersionStep`: the data version changes after this many
 /// commits.
@@ -41,27 +41,27 @@ pub type ConsumerOffsetsByQueue = BTreeMap<i32, i64>;
 
 static NO_OFFSETS: ConsumerOffsetsByQueue = ConsumerOffsetsByQueue::new();
 
-type ConsumerOffsetsByTopic = HashMap<Box<str>, Arc<ConsumerTopicOffsetsMutex>>;
+type ConsumerOffsetsByTopic = HashMap<Box<str>, Arc<ConsumerGroupTopicOffsetsMutex>>;
 
 /// The offsets of one group on one topic. They are found with two look-ups, and then changed under
 /// their own lock.
 #[derive(Debug, Default)]
-struct ConsumerTopicOffsetsMutex {
-    offsets: Mutex<ConsumerTopicOffsets>,
+struct ConsumerGroupTopicOffsetsMutex {
+    offsets: Mutex<ConsumerGroupTopicOffsets>,
 }
 
 #[derive(Debug, Default, Clone)]
-struct ConsumerTopicOffsets {
+struct ConsumerGroupTopicOffsets {
     committed: ConsumerOffsetsByQueue,
     pulled: ConsumerOffsetsByQueue,
     pending_resets: ConsumerOffsetsByQueue,
     /// On a slave: queues whose offset was committed here and that the master does not have yet,
     /// with the master's offset at that time.
-    slave_commit_bases: ConsumerOffsetsByQueue,
+    master_offsets_at_slave_commit: ConsumerOffsetsByQueue,
     /// On a master: queues whose offset or reset is not in the state log yet.
-    unlogged_queue_ids: BTreeSet<i32>,
+    queue_ids_pending_state_log: BTreeSet<i32>,
     /// See [`ConsumerOffsetManager::active_topics`].
-    is_active: bool,
+    has_consumed_here: bool,
 }
 
 /// An offset that was committed to a slave and that its master does not have yet.
@@ -81,13 +81,13 @@ pub struct ConsumerOffsetManager {
     /// queues.
     has_lmq_file_format: bool,
     clock: Arc<dyn Clock>,
-    groups: RwLock<HashMap<Box<str>, ConsumerOffsetsByTopic>>,
+    offsets_by_group: RwLock<HashMap<Box<str>, ConsumerOffsetsByTopic>>,
     /// The offsets of light queues that have no cell ([`light`]). Locked after `groups`.
-    idle_light_offsets: RwLock<LightQueueOffsetsByGroup>,
-    active_light_queue_keys: Mutex<ActiveLightQueueOffsetKeys>,
+    compact_light_queue_offsets: RwLock<LightQueueOffsetsByGroup>,
+    light_queue_compaction_queue: Mutex<LightQueueOffsetCompactionQueue>,
     /// See [`Self::set_logged`] and [`Self::export_light_offsets`].
     uses_state_log: AtomicBool,
-    exports_light_offsets: AtomicBool,
+    exports_light_queue_offsets: AtomicBool,
     data_version: Mutex<DataVersion>,
     commit_count: AtomicU64,
     dirty: AtomicBool,
@@ -96,17 +96,17 @@ pub struct ConsumerOffsetManager {
     persist_lock: Mutex<()>,
     /// Whether this table is a copy of a master's. Then offsets that are committed here are noted.
     is_replica: AtomicBool,
-    /// False if no cell has [`ConsumerTopicOffsets::slave_commit_bases`] queues.
+    /// False if no cell has [`ConsumerGroupTopicOffsets::master_offsets_at_slave_commit`] queues.
     may_have_slave_commits: AtomicBool,
-    /// See [`Self::slave_commits_checked_offset`].
-    slave_commits_checked_offset: AtomicI64,
+    /// See [`Self::slave_commits_state_log_offset`].
+    slave_commits_state_log_offset: AtomicI64,
     /// By topic: queues whose end is not known yet, and offsets that may be beyond it.
-    unchecked: Mutex<HashMap<Box<str>, ConsumerOffsetsToClamp>>,
-    /// Groups and topics with [`ConsumerTopicOffsets::unlogged_queue_ids`] queues. Locked after a
-    /// cell.
-    unlogged_group_topics: Mutex<Vec<(Box<str>, Box<str>)>>,
+    offsets_to_clamp_by_topic: Mutex<HashMap<Box<str>, ConsumerOffsetsToClamp>>,
+    /// Groups and topics with [`ConsumerGroupTopicOffsets::queue_ids_pending_state_log`] queues.
+    /// Locked after a cell.
+    group_topics_pending_state_log: Mutex<Vec<(Box<str>, Box<str>)>>,
     /// See [`Self::state_log_offset`].
-    state_log_offset: Mutex<Option<i64>>,
+    state_log_resume_queue_offset: Mutex<Option<i64>>,
     /// Size of the file when it was last written.
     file_bytes: AtomicUsize,
 }
@@ -116,7 +116,7 @@ struct ConsumerOffsetsToClamp {
     /// By queue: the highest offset of any group when the end was requested. Later commits come
     /// from consumers that have read here.
     max_offset_by_queue: BTreeMap<i32, i64>,
-    groups: Vec<(Box<str>, Arc<ConsumerTopicOffsetsMutex>)>,
+    groups: Vec<(Box<str>, Arc<ConsumerGroupTopicOffsetsMutex>)>,
 }
 
 /// The result of a commit, through request 15 or with a pull.
@@ -130,7 +130,7 @@ pub enum OffsetCommitOutcome {
 /// The topics of a group whose offsets meet a condition, without lite queues.
 fn topics_where(
     topics: Option<&ConsumerOffsetsByTopic>,
-    is_wanted: impl Fn(&ConsumerTopicOffsets) -> bool,
+    is_wanted: impl Fn(&ConsumerGroupTopicOffsets) -> bool,
 ) -> BTreeSet<String> {
     let all = topics.into_iter().flatten();
     all.filter(|(topic, _)| protocol::lite::parse_queue_name(topic).is_none())
@@ -190,25 +190,25 @@ impl ConsumerOffsetManager {
             .map_or(Some(0), |file| file.state_log)
             .filter(|_| !is_foreign);
         let manager = Self {
-            unlogged_group_topics: Mutex::default(),
-            state_log_offset: Mutex::new(state_log_offset),
+            group_topics_pending_state_log: Mutex::default(),
+            state_log_resume_queue_offset: Mutex::new(state_log_offset),
             file_bytes: AtomicUsize::new(0),
             path,
             has_lmq_file_format: false,
             clock,
-            groups: RwLock::default(),
-            idle_light_offsets: RwLock::default(),
-            active_light_queue_keys: Mutex::default(),
+            offsets_by_group: RwLock::default(),
+            compact_light_queue_offsets: RwLock::default(),
+            light_queue_compaction_queue: Mutex::default(),
             uses_state_log: AtomicBool::new(false),
-            exports_light_offsets: AtomicBool::new(false),
+            exports_light_queue_offsets: AtomicBool::new(false),
             data_version: Mutex::new(DataVersion::default()),
             commit_count: AtomicU64::new(0),
             dirty: AtomicBool::new(false),
             persist_lock: Mutex::new(()),
             is_replica: AtomicBool::new(false),
             may_have_slave_commits: AtomicBool::new(false),
-            slave_commits_checked_offset: AtomicI64::new(0),
-            unchecked: Mutex::default(),
+            slave_commits_state_log_offset: AtomicI64::new(0),
+            offsets_to_clamp_by_topic: Mutex::default(),
         };
         if let Some(wrapper) = wrapper {
             manager.replace(wrapper);
@@ -223,7 +223,7 @@ impl ConsumerOffsetManager {
         self.may_have_slave_commits
             .store(!own.is_empty(), Ordering::Release);
         let checked = wrapper.slave_commits_checked.unwrap_or(0);
-        self.slave_commits_checked_offset
+        self.slave_commits_state_log_offset
             .store(checked, Ordering::Release);
         let light = wrapper
             .lmq_offset_table
@@ -238,14 +238,19 @@ impl ConsumerOffsetManager {
                 );
                 continue;
             };
-            let offsets = ConsumerTopicOffsets {
+            let offsets = ConsumerGroupTopicOffsets {
                 committed: offsets,
-                slave_commit_bases: own.remove(&key).unwrap_or_default(),
-                ..ConsumerTopicOffsets::default()
+                master_offsets_at_slave_commit: own.remove(&key).unwrap_or_default(),
+                ..ConsumerGroupTopicOffsets::default()
             };
             match offsets.as_idle().filter(|_| store::is_light_queue(topic)) {
                 Some(offset) if self.cell(group, topic).is_none() => {
-                    set_idle(&mut self.idle_light_offsets.write(), group, topic, offset);
+                    set_idle(
+                        &mut self.compact_light_queue_offsets.write(),
+                        group,
+                        topic,
+                        offset,
+                    );
                 }
                 _ => *self.cell_or_insert(group, topic).offsets.lock() = offsets,
             }
@@ -267,10 +272,12 @@ impl ConsumerOffsetManager {
         if !master {
             return self.cancel_correction();
         }
-        for (group, topics) in self.groups.read().iter() {
+        for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
                 let mut offsets = cell.offsets.lock();
-                for queue_id in std::mem::take(&mut offsets.slave_commit_bases).into_keys() {
+                for queue_id in
+                    std::mem::take(&mut offsets.master_offsets_at_slave_commit).into_keys()
+                {
                     self.mark_unlogged((group, topic), &mut offsets, queue_id);
                 }
             }
@@ -282,14 +289,17 @@ impl ConsumerOffsetManager {
     fn set(
         &self,
         key: (&str, &str),
-        offsets: &mut ConsumerTopicOffsets,
+        offsets: &mut ConsumerGroupTopicOffsets,
         queue_id: i32,
         offset: i64,
     ) -> Option<i64> {
         let previous = offsets.committed.insert(queue_id, offset);
         if self.is_replica() {
             let base = previous.unwrap_or(NO_OFFSET);
-            offsets.slave_commit_bases.entry(queue_id).or_insert(base);
+            offsets
+                .master_offsets_at_slave_commit
+                .entry(queue_id)
+                .or_insert(base);
             self.may_have_slave_commits.store(true, Ordering::Release);
         } else if previous != Some(offset) {
             self.mark_unlogged(key, offsets, queue_id);
@@ -301,7 +311,7 @@ impl ConsumerOffsetManager {
     fn end_reset(
         &self,
         key: (&str, &str),
-        offsets: &mut ConsumerTopicOffsets,
+        offsets: &mut ConsumerGroupTopicOffsets,
         queue_id: i32,
     ) -> Option<i64> {
         let target = offsets.pending_resets.remove(&queue_id)?;
@@ -313,7 +323,7 @@ impl ConsumerOffsetManager {
     /// see [`merge::offsets`]. The offsets that groups have pulled here are kept.
     pub fn sync_from_master(
         &self,
-        seen: Option<&OffsetTable>,
+        seen: Option<&ConsumerOffsetsByTopicAtGroup>,
         master: &ConsumerOffsetSerializeWrapper,
     ) {
         let _cells = self.activate(|_, _| true);
@@ -324,7 +334,7 @@ impl ConsumerOffsetManager {
         }
         let mut changed = false;
         let mut emptied = Vec::new();
-        for (group, topics) in self.groups.read().iter() {
+        for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
                 let key = key_of(topic, group);
                 let remote = master.offset_table.get(&key).unwrap_or(&NO_OFFSETS);
@@ -332,9 +342,9 @@ impl ConsumerOffsetManager {
                 let mut offsets = cell.offsets.lock();
                 // Only the log says when a reset ends.
                 offsets.pending_resets.clear();
-                let ConsumerTopicOffsets {
+                let ConsumerGroupTopicOffsets {
                     committed,
-                    slave_commit_bases,
+                    master_offsets_at_slave_commit: slave_commit_bases,
                     ..
                 } = &mut *offsets;
                 let open = slave_commit_bases.len();
@@ -360,12 +370,13 @@ impl ConsumerOffsetManager {
     /// Removes those of these groups and topics that have no offsets.
     fn remove_if_empty(&self, keys: Vec<(Box<str>, Box<str>)>) {
         for (group, topic) in keys {
-            let mut groups = self.groups.write();
+            let mut groups = self.offsets_by_group.write();
             let Some(topics) = groups.get_mut(&group) else {
                 continue;
             };
-            let is_empty =
-                |cell: &Arc<ConsumerTopicOffsetsMutex>| cell.offsets.lock().committed.is_empty();
+            let is_empty = |cell: &Arc<ConsumerGroupTopicOffsetsMutex>| {
+                cell.offsets.lock().committed.is_empty()
+            };
             if topics.get(&topic).is_some_and(is_empty) {
                 topics.remove(&topic);
             }
@@ -379,10 +390,10 @@ impl ConsumerOffsetManager {
     /// them.
     pub fn unsynced_commits(&self, most: usize) -> Vec<SlaveOffsetCommit> {
         let mut commits = Vec::new();
-        for (group, topics) in self.groups.read().iter() {
+        for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
                 let offsets = cell.offsets.lock();
-                for (queue_id, base_offset) in &offsets.slave_commit_bases {
+                for (queue_id, base_offset) in &offsets.master_offsets_at_slave_commit {
                     if let Some(offset) = offsets.committed.get(queue_id)
                         && commits.len() < most
                     {
@@ -409,8 +420,8 @@ impl ConsumerOffsetManager {
             .map(|(topic, group)| self.cell_or_insert(group, topic))
             .collect();
         let mut version = self.data_version.lock();
-        let mut table = OffsetTable::new();
-        for (group, topics) in self.groups.read().iter() {
+        let mut table = ConsumerOffsetsByTopicAtGroup::new();
+        for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
                 let committed = cell.offsets.lock().committed.clone();
                 table.insert(key_of(topic, group), committed);
@@ -452,7 +463,7 @@ impl ConsumerOffsetManager {
     ) {
         let _cells = self.activate(|queue, at| known_end(queue, 0).is_none_or(|end| at > end));
         let mut unchecked: HashMap<Box<str>, ConsumerOffsetsToClamp> = HashMap::new();
-        for (group, topics) in self.groups.read().iter() {
+        for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
                 let of_topic = match unchecked.get_mut(topic) {
                     Some(of_topic) => of_topic,
@@ -479,7 +490,7 @@ impl ConsumerOffsetManager {
             .collect();
         // This is stored first, because the files of a queue may be read meanwhile, which calls
         // `report_queue_end`.
-        *self.unchecked.lock() = unchecked;
+        *self.offsets_to_clamp_by_topic.lock() = unchecked;
         for (topic, queue_id, highest) in queues {
             extend(&topic, highest);
             if let Some(end) = known_end(&topic, queue_id) {
@@ -490,12 +501,12 @@ impl ConsumerOffsetManager {
 
     /// Stops the correction, because another broker's log now decides where queues end.
     fn cancel_correction(&self) {
-        self.unchecked.lock().clear();
+        self.offsets_to_clamp_by_topic.lock().clear();
     }
 
     /// Whether [`Self::correct`] is still waiting for the end of this queue.
     pub fn is_unchecked(&self, topic: &str, queue_id: i32) -> bool {
-        let unchecked = self.unchecked.lock();
+        let unchecked = self.offsets_to_clamp_by_topic.lock();
         unchecked
             .get(topic)
             .is_some_and(|of_topic| of_topic.max_offset_by_queue.contains_key(&queue_id))
@@ -503,7 +514,7 @@ impl ConsumerOffsetManager {
 
     /// Reports that the next message of this queue will get the offset `end`.
     pub fn report_queue_end(&self, topic: &str, queue_id: i32, end: i64) {
-        let mut unchecked = self.unchecked.lock();
+        let mut unchecked = self.offsets_to_clamp_by_topic.lock();
         let Some(of_topic) = unchecked.get_mut(topic) else {
             return;
         };
@@ -550,7 +561,7 @@ impl ConsumerOffsetManager {
     ) -> OffsetCommitOutcome {
         let cell = self.cell_or_insert(group, topic);
         let mut offsets = cell.offsets.lock();
-        offsets.is_active = true;
+        offsets.has_consumed_here = true;
         if offsets.pending_resets.contains_key(&queue_id) {
             return OffsetCommitOutcome::ResetPending;
         }
@@ -591,10 +602,10 @@ impl ConsumerOffsetManager {
     /// The committed offset; `None` if the group has never committed one for this queue.
     pub fn query(&self, group: &str, topic: &str, queue_id: i32) -> Option<i64> {
         let offset = match self.place(group, topic) {
-            ActiveOrIdleConsumerOffsets::Cell(cell) => {
+            FullOrCompactConsumerOffsets::Cell(cell) => {
                 *cell.offsets.lock().committed.get(&queue_id)?
             }
-            ActiveOrIdleConsumerOffsets::Idle(offset) => offset.filter(|_| queue_id == 0)?,
+            FullOrCompactConsumerOffsets::Idle(offset) => offset.filter(|_| queue_id == 0)?,
         };
         (offset >= 0).then_some(offset)
     }
@@ -603,8 +614,8 @@ impl ConsumerOffsetManager {
     /// the committed offset.
     pub fn position(&self, group: &str, topic: &str, queue_id: i32) -> (Option<i64>, Option<i64>) {
         let cell = match self.place(group, topic) {
-            ActiveOrIdleConsumerOffsets::Cell(cell) => cell,
-            ActiveOrIdleConsumerOffsets::Idle(offset) => {
+            FullOrCompactConsumerOffsets::Cell(cell) => cell,
+            FullOrCompactConsumerOffsets::Idle(offset) => {
                 return (None, offset.filter(|_| queue_id == 0));
             }
         };
@@ -617,20 +628,28 @@ impl ConsumerOffsetManager {
     pub fn commit_pull_offset(&self, group: &str, topic: &str, queue_id: i32, offset: i64) {
         let cell = self.cell_or_insert(group, topic);
         let mut offsets = cell.offsets.lock();
-        offsets.is_active = true;
+        offsets.has_consumed_here = true;
         offsets.pulled.insert(queue_id, offset);
     }
 
     /// Topics from which the group has got messages, or for which it has committed an offset, on
     /// this broker and since [`Self::clear_active_topics`]. Without lite queues.
     pub fn active_topics(&self, group: &str) -> BTreeSet<String> {
-        topics_where(self.groups.read().get(group), |offsets| offsets.is_active)
+        topics_where(self.offsets_by_group.read().get(group), |offsets| {
+            offsets.has_consumed_here
+        })
     }
 
     /// Empties [`Self::active_topics`].
     pub fn clear_active_topics(&self, group: &str) {
-        for (_, cell) in self.groups.read().get(group).into_iter().flatten() {
-            cell.offsets.lock().is_active = false;
+        for (_, cell) in self
+            .offsets_by_group
+            .read()
+            .get(group)
+            .into_iter()
+            .flatten()
+        {
+            cell.offsets.lock().has_consumed_here = false;
         }
     }
 
@@ -663,8 +682,8 @@ impl ConsumerOffsetManager {
     /// All committed offsets of a group on a topic.
     pub fn offsets(&self, group: &str, topic: &str) -> Option<ConsumerOffsetsByQueue> {
         let offsets = match self.place(group, topic) {
-            ActiveOrIdleConsumerOffsets::Cell(cell) => cell.offsets.lock().committed.clone(),
-            ActiveOrIdleConsumerOffsets::Idle(offset) => [(0, offset?)].into(),
+            FullOrCompactConsumerOffsets::Cell(cell) => cell.offsets.lock().committed.clone(),
+            FullOrCompactConsumerOffsets::Idle(offset) => [(0, offset?)].into(),
         };
         (!offsets.is_empty()).then_some(offsets)
     }
@@ -672,9 +691,9 @@ impl ConsumerOffsetManager {
     /// Topics for which the group has committed offsets, without lite queues.
     pub fn topics_of_group(&self, group: &str) -> BTreeSet<String> {
         // The lock keeps a light queue from moving between the two tables.
-        let groups = self.groups.read();
+        let groups = self.offsets_by_group.read();
         let mut topics = topics_where(groups.get(group), |offsets| !offsets.committed.is_empty());
-        if let Some(idle) = self.idle_light_offsets.read().get(group) {
+        if let Some(idle) = self.compact_light_queue_offsets.read().get(group) {
             idle.visit_page("", 0, usize::MAX, |queue, _| {
                 topics.insert(queue.to_owned());
             });
@@ -684,13 +703,13 @@ impl ConsumerOffsetManager {
 
     /// Groups that have committed offsets for the topic.
     pub fn groups_of_topic(&self, topic: &str) -> BTreeSet<String> {
-        let groups = self.groups.read();
+        let groups = self.offsets_by_group.read();
         let hit = groups.iter().filter(|(_, topics)| {
             topics
                 .get(topic)
                 .is_some_and(|cell| !cell.offsets.lock().committed.is_empty())
         });
-        let idle = self.idle_light_offsets.read();
+        let idle = self.compact_light_queue_offsets.read();
         let is_light = store::is_light_queue(topic);
         let idle = (idle.iter()).filter(|(_, queues)| is_light && queues.get(topic).is_some());
         hit.map(|(group, _)| group)
@@ -735,9 +754,13 @@ impl ConsumerOffsetManager {
     }
 
     pub(crate) fn remove_group(&self, group: &str) {
-        let mut groups = self.groups.write();
+        let mut groups = self.offsets_by_group.write();
         let removed = groups.remove(group).is_some()
-            | self.idle_light_offsets.write().remove(group).is_some();
+            | self
+                .compact_light_queue_offsets
+                .write()
+                .remove(group)
+                .is_some();
         drop(groups);
         if removed {
             self.changed_backwards();
@@ -747,7 +770,7 @@ impl ConsumerOffsetManager {
     /// Removes the offsets on a topic and on its lite topics.
     pub(crate) fn remove_topic(&self, topic: &str) {
         let mut removed = false;
-        let mut groups = self.groups.write();
+        let mut groups = self.offsets_by_group.write();
         let has_light_queues = self.light_offset_count() > 0;
         groups.retain(|_, topics| {
             let before = topics.len();
@@ -758,10 +781,12 @@ impl ConsumerOffsetManager {
             removed |= topics.len() < before;
             !topics.is_empty()
         });
-        self.idle_light_offsets.write().retain(|_, queues| {
-            removed |= queues.remove_topic(topic);
-            !queues.is_empty()
-        });
+        self.compact_light_queue_offsets
+            .write()
+            .retain(|_, queues| {
+                removed |= queues.remove_topic(topic);
+                !queues.is_empty()
+            });
         drop(groups);
         if removed {
             self.changed_backwards();
@@ -786,24 +811,26 @@ impl ConsumerOffsetManager {
         // The version is read before the offsets. So the table may be newer than its version, but
         // never older.
         let version = *self.data_version.lock();
-        let checked = self.slave_commits_checked_offset.load(Ordering::Acquire);
+        let checked = self.slave_commits_state_log_offset.load(Ordering::Acquire);
         let mut table: BTreeMap<String, ConsumerOffsetsByQueue> = BTreeMap::new();
-        let mut own: OffsetTable = BTreeMap::new();
+        let mut own: ConsumerOffsetsByTopicAtGroup = BTreeMap::new();
         let mut light: BTreeMap<String, i64> = BTreeMap::new();
         let mut topics_of_group: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         let omits_light = self.omits_light_offsets();
-        let mut add = |group: &str, topic: &str, cell: &ConsumerTopicOffsets| {
+        let mut add = |group: &str, topic: &str, cell: &ConsumerGroupTopicOffsets| {
             let key = key_of(topic, group);
             if *key <= *after
-                || omits_light && cell.slave_commit_bases.is_empty() && store::is_light_queue(topic)
+                || omits_light
+                    && cell.master_offsets_at_slave_commit.is_empty()
+                    && store::is_light_queue(topic)
             {
                 return;
             }
             if is_split && store::is_light_queue(group) {
                 light.extend(cell.committed.get(&0).map(|offset| (key, *offset)));
             } else if !cell.committed.is_empty() {
-                if !cell.slave_commit_bases.is_empty() {
-                    own.insert(key.clone(), cell.slave_commit_bases.clone());
+                if !cell.master_offsets_at_slave_commit.is_empty() {
+                    own.insert(key.clone(), cell.master_offsets_at_slave_commit.clone());
                 }
                 table.insert(key, cell.committed.clone());
                 topics_of_group
@@ -812,22 +839,22 @@ impl ConsumerOffsetManager {
                     .insert(topic.to_string());
             }
         };
-        let groups = self.groups.read();
+        let groups = self.offsets_by_group.read();
         for (group, topics) in groups.iter() {
             for (topic, cell) in topics {
                 add(group, topic, &cell.offsets.lock());
             }
         }
         for (group, queues) in self
-            .idle_light_offsets
+            .compact_light_queue_offsets
             .read()
             .iter()
             .filter(|_| !omits_light)
         {
             queues.visit(|queue, offset| {
-                let cell = ConsumerTopicOffsets {
+                let cell = ConsumerGroupTopicOffsets {
                     committed: [(0, *offset)].into(),
-                    ..ConsumerTopicOffsets::default()
+                    ..ConsumerGroupTopicOffsets::default()
                 };
                 add(group, queue, &cell);
             });
@@ -893,15 +920,15 @@ impl ConsumerOffsetManager {
         self.file_bytes.load(Ordering::Relaxed)
     }
 
-    fn cell(&self, group: &str, topic: &str) -> Option<Arc<ConsumerTopicOffsetsMutex>> {
-        self.groups.read().get(group)?.get(topic).cloned()
+    fn cell(&self, group: &str, topic: &str) -> Option<Arc<ConsumerGroupTopicOffsetsMutex>> {
+        self.offsets_by_group.read().get(group)?.get(topic).cloned()
     }
 
-    fn cell_or_insert(&self, group: &str, topic: &str) -> Arc<ConsumerTopicOffsetsMutex> {
+    fn cell_or_insert(&self, group: &str, topic: &str) -> Arc<ConsumerGroupTopicOffsetsMutex> {
         if let Some(cell) = self.cell(group, topic) {
             return cell;
         }
-        let mut groups = self.groups.write();
+        let mut groups = self.offsets_by_group.write();
         Arc::clone(
             groups
                 .entry(group.into())

@@ -11,7 +11,9 @@ use store::{Clock, PutError};
 
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
-use crate::metadata::changes::{MetadataChange, SubscriptionGroupRow, UnloggedMetadataChanges};
+use crate::metadata::changes::{
+    MetadataChange, SubscriptionGroupStateLogRow, UnloggedMetadataChanges,
+};
 
 /// Groups that exist on every broker (upstream `SubscriptionGroupManager.init`).
 const SYSTEM_GROUPS: [&str; 8] = [
@@ -39,7 +41,7 @@ pub struct SubscriptionGroupManager {
     config_writer: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
     inner: Arc<RwLock<SubscriptionGroupTables>>,
-    unlogged: Arc<UnloggedMetadataChanges>,
+    changes_pending_state_log: Arc<UnloggedMetadataChanges>,
     /// Whether groups that begin with `%LMQ%` exist without a row (`enableLmq`).
     serves_light_queues: bool,
 }
@@ -48,7 +50,7 @@ pub struct SubscriptionGroupManager {
 struct SubscriptionGroupTables {
     data_version: DataVersion,
     /// Group → topic → bits of forbidden operations (5.x, request 353).
-    forbidden: BTreeMap<String, BTreeMap<String, i32>>,
+    forbidden_bits_by_group_topic: BTreeMap<String, BTreeMap<String, i32>>,
     groups: HashMap<String, Arc<SubscriptionGroupConfig>>,
 }
 
@@ -67,7 +69,7 @@ impl SubscriptionGroupManager {
             config_writer,
             clock,
             inner: Arc::new(RwLock::new(tables)),
-            unlogged,
+            changes_pending_state_log: unlogged,
             serves_light_queues: false,
         })
     }
@@ -112,7 +114,7 @@ impl SubscriptionGroupManager {
         }
         let config = Arc::new(SubscriptionGroupConfig::new(group));
         let change = MetadataChange::Groups(vec![inner.row(&config)]);
-        if let Err(error) = self.unlogged.push(change) {
+        if let Err(error) = self.changes_pending_state_log.push(change) {
             tracing::debug!(group, %error, "the consumer group is not created here");
             return Some(config);
         }
@@ -130,7 +132,8 @@ impl SubscriptionGroupManager {
         let configs: Vec<SubscriptionGroupConfig> = configs.into_iter().collect();
         let mut inner = self.inner.write();
         let rows = configs.iter().map(|config| inner.row(config));
-        self.unlogged.push(MetadataChange::Groups(rows.collect()))?;
+        self.changes_pending_state_log
+            .push(MetadataChange::Groups(rows.collect()))?;
         for config in configs {
             tracing::info!(
                 group = config.group_name,
@@ -146,7 +149,10 @@ impl SubscriptionGroupManager {
     }
 
     /// Shows changes from the log. `None` stands for a deletion.
-    pub(crate) fn apply_logged(&self, changes: BTreeMap<String, Option<SubscriptionGroupRow>>) {
+    pub(crate) fn apply_logged(
+        &self,
+        changes: BTreeMap<String, Option<SubscriptionGroupStateLogRow>>,
+    ) {
         if changes.is_empty() {
             return;
         }
@@ -163,7 +169,7 @@ impl SubscriptionGroupManager {
     }
 
     /// Replaces the tables. Missing system groups are added.
-    pub(crate) fn replace(&self, rows: Vec<SubscriptionGroupRow>) {
+    pub(crate) fn replace(&self, rows: Vec<SubscriptionGroupStateLogRow>) {
         let mut inner = self.inner.write();
         let mut tables = SubscriptionGroupTables {
             data_version: inner.data_version,
@@ -177,7 +183,7 @@ impl SubscriptionGroupManager {
 
     /// All groups except the system groups with their default settings, which each broker creates
     /// itself, by name.
-    pub fn rows(&self) -> Vec<SubscriptionGroupRow> {
+    pub fn rows(&self) -> Vec<SubscriptionGroupStateLogRow> {
         let inner = self.inner.read();
         let rows = inner.groups.values().map(|config| inner.row(config));
         let mut rows: Vec<_> = rows.filter(|row| !is_as_made(row)).collect();
@@ -212,7 +218,9 @@ impl SubscriptionGroupManager {
             return;
         }
         let theirs = SubscriptionGroupTables::from(wrapper);
-        inner.forbidden.extend(theirs.forbidden);
+        inner
+            .forbidden_bits_by_group_topic
+            .extend(theirs.forbidden_bits_by_group_topic);
         inner.groups.extend(theirs.groups);
         let counter = inner.data_version.counter;
         inner.data_version = theirs.data_version;
@@ -224,10 +232,11 @@ impl SubscriptionGroupManager {
     /// also deletes the consumer offsets.
     pub(crate) fn delete(&self, group: &str, offsets: bool) -> Result<bool, PutError> {
         let mut inner = self.inner.write();
-        self.unlogged.push(MetadataChange::GroupDeleted {
-            group: group.to_owned(),
-            offsets,
-        })?;
+        self.changes_pending_state_log
+            .push(MetadataChange::GroupDeleted {
+                group: group.to_owned(),
+                offsets,
+            })?;
         let removed = inner.remove(group);
         if removed {
             tracing::info!(group, "deleted the consumer group");
@@ -247,7 +256,7 @@ impl SubscriptionGroupManager {
     pub fn is_forbidden(&self, group: &str, topic: &str, bit: u32) -> bool {
         let inner = self.inner.read();
         let bits = inner
-            .forbidden
+            .forbidden_bits_by_group_topic
             .get(group)
             .and_then(|topics| topics.get(topic));
         bits.is_some_and(|bits| bits & (1 << bit) != 0)
@@ -278,7 +287,7 @@ impl SubscriptionGroupManager {
         } else {
             row.forbidden.insert(topic.to_owned(), changed);
         }
-        self.unlogged
+        self.changes_pending_state_log
             .push(MetadataChange::Groups(vec![row.clone()]))?;
         tracing::info!(
             group = config.group_name,
@@ -333,32 +342,33 @@ impl SubscriptionGroupTables {
         }
     }
 
-    fn row(&self, config: &SubscriptionGroupConfig) -> SubscriptionGroupRow {
-        let forbidden = self.forbidden.get(&config.group_name);
-        SubscriptionGroupRow {
+    fn row(&self, config: &SubscriptionGroupConfig) -> SubscriptionGroupStateLogRow {
+        let forbidden = self.forbidden_bits_by_group_topic.get(&config.group_name);
+        SubscriptionGroupStateLogRow {
             config: config.clone(),
             forbidden: forbidden.cloned().unwrap_or_default(),
         }
     }
 
-    fn put(&mut self, group: &SubscriptionGroupRow) {
+    fn put(&mut self, group: &SubscriptionGroupStateLogRow) {
         let (name, config) = (&group.config.group_name, Arc::new(group.config.clone()));
         self.groups.insert(name.clone(), config);
-        self.forbidden.remove(name);
+        self.forbidden_bits_by_group_topic.remove(name);
         if !group.forbidden.is_empty() {
-            self.forbidden.insert(name.clone(), group.forbidden.clone());
+            self.forbidden_bits_by_group_topic
+                .insert(name.clone(), group.forbidden.clone());
         }
     }
 
     fn remove(&mut self, name: &str) -> bool {
-        self.forbidden.remove(name);
+        self.forbidden_bits_by_group_topic.remove(name);
         self.groups.remove(name).is_some()
     }
 
     fn wrapper(&self) -> SubscriptionGroupWrapper {
         SubscriptionGroupWrapper {
             data_version: self.data_version,
-            forbidden_table: self.forbidden.clone(),
+            forbidden_table: self.forbidden_bits_by_group_topic.clone(),
             subscription_group_table: self
                 .groups
                 .iter()
@@ -376,7 +386,7 @@ impl From<SubscriptionGroupWrapper> for SubscriptionGroupTables {
         };
         Self {
             data_version: wrapper.data_version,
-            forbidden: wrapper.forbidden_table,
+            forbidden_bits_by_group_topic: wrapper.forbidden_table,
             groups: wrapper
                 .subscription_group_table
                 .into_iter()
@@ -387,7 +397,7 @@ impl From<SubscriptionGroupWrapper> for SubscriptionGroupTables {
 }
 
 /// Whether this is a system group with its default settings.
-fn is_as_made(row: &SubscriptionGroupRow) -> bool {
+fn is_as_made(row: &SubscriptionGroupStateLogRow) -> bool {
     let name = row.config.group_name.as_str();
     SYSTEM_GROUPS.contains(&name)
         && row.forbidden.is_empty()

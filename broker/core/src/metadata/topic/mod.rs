@@ -27,9 +27,9 @@ use runtime::sync::{Mutex, RwLock};
 use store::{Clock, ConsumeQueue, MessageStore, PutError};
 
 pub use self::name::{InvalidTopicName, MAX_RETRY_TOPIC_BYTES, MAX_TOPIC_BYTES, validate_name};
-use self::placement::{OrderTopicQueueLayout, OrderTopicSyncRoundTracker};
+use self::placement::{OrderTopicLayoutSyncTracker, OrderTopicQueueLayout};
 pub use self::table::TopicTable;
-use self::table::{TopicsByName, TopicsFile};
+use self::table::{TopicsByName, TopicsJsonFile};
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::changes::{MetadataChange, UnloggedMetadataChanges};
@@ -124,18 +124,18 @@ pub struct Topic {
     /// The settings.
     pub config: TopicConfig,
     /// Whether clients may send to it at all.
-    pub may_be_sent_to: bool,
+    pub accepts_client_sends: bool,
     /// Whether the newest message of each key stays (`cleanup.policy=COMPACTION`).
     pub is_compacted: bool,
     /// Whether it is the parent of lite topics (`message.type=LITE`).
-    pub is_lite: bool,
+    pub is_lite_parent: bool,
     /// Enforces the quota in the attributes, if there is one.
     pub quota: Option<Arc<QuotaLimiter>>,
     /// Set if its message groups or lite topics are spread over all broker groups.
-    pub placement: Option<Box<OrderTopicQueueLayout>>,
+    pub order_queue_layout: Option<Box<OrderTopicQueueLayout>>,
     /// Whether the name servers know the topic. Until then, responses to its sends are delayed for
     /// a moment, so that a client that then asks for the route finds it.
-    is_registered: AtomicBool,
+    is_registered_with_namesrv: AtomicBool,
     /// Created when it is needed, because most of 100,000 topics may never be used.
     runtime_state: OnceLock<Box<TopicRuntimeState>>,
 }
@@ -165,11 +165,11 @@ impl Topic {
         let used = before.and_then(|before| before.quota.as_ref());
         Self {
             quota: QuotaLimiter::new(QuotaScope::Topic, quota, used),
-            may_be_sent_to: may_be_sent_to(&config.topic_name),
+            accepts_client_sends: may_be_sent_to(&config.topic_name),
             is_compacted: is_compacted(&config),
-            is_lite: lite::is_parent(&config.attributes),
-            placement: OrderTopicQueueLayout::new(&config, before),
-            is_registered: AtomicBool::new(before.is_some_and(Self::is_registered)),
+            is_lite_parent: lite::is_parent(&config.attributes),
+            order_queue_layout: OrderTopicQueueLayout::new(&config, before),
+            is_registered_with_namesrv: AtomicBool::new(before.is_some_and(Self::is_registered)),
             config,
             runtime_state,
         }
@@ -188,12 +188,13 @@ impl Topic {
 
     /// Whether the name servers know it.
     pub fn is_registered(&self) -> bool {
-        self.is_registered.load(Ordering::Relaxed)
+        self.is_registered_with_namesrv.load(Ordering::Relaxed)
     }
 
     /// Notes that the name servers know the topic, or that answers should not wait for that again.
     pub fn set_registered(&self) {
-        self.is_registered.store(true, Ordering::Relaxed);
+        self.is_registered_with_namesrv
+            .store(true, Ordering::Relaxed);
     }
 
     /// The quotas of a request for this topic, whose user has the quota `user`.
@@ -212,7 +213,7 @@ impl Topic {
 
     /// The write queues of all broker groups, if they count for this topic and are known.
     pub fn order_queues(&self) -> Option<&OrderTopicQueueCounts> {
-        self.placement.as_ref()?.queues.as_ref()
+        self.order_queue_layout.as_ref()?.queue_counts.as_ref()
     }
 
     /// The queue for a message that was sent a while ago: the topic may have fewer queues now, and
@@ -311,9 +312,9 @@ pub struct TopicConfigManager {
     config_writer: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
     registrar: NamesrvRegistrar,
-    unlogged: Arc<UnloggedMetadataChanges>,
+    changes_pending_state_log: Arc<UnloggedMetadataChanges>,
     /// The rounds that keep each [`OrderTopicQueueLayout`] up to date.
-    pub placement_rounds: OrderTopicSyncRoundTracker,
+    pub order_layout_sync_tracker: OrderTopicLayoutSyncTracker,
 }
 
 impl TopicConfigManager {
@@ -326,7 +327,7 @@ impl TopicConfigManager {
         registrar: NamesrvRegistrar,
         unlogged: Arc<UnloggedMetadataChanges>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let stored: Option<TopicsFile> = config_file::read(&path)?;
+        let stored: Option<TopicsJsonFile> = config_file::read(&path)?;
         let mut stored = stored.unwrap_or_default();
         mapping_file::take_over(&path, &mut stored.topic_config_table)?;
         let mut topics = TopicsByName::default();
@@ -366,8 +367,8 @@ impl TopicConfigManager {
             config_writer,
             clock,
             registrar,
-            unlogged,
-            placement_rounds: OrderTopicSyncRoundTracker::default(),
+            changes_pending_state_log: unlogged,
+            order_layout_sync_tracker: OrderTopicLayoutSyncTracker::default(),
         })
     }
 
@@ -422,7 +423,7 @@ impl TopicConfigManager {
         }
         let names: Vec<String> = configs.iter().map(|c| c.topic_name.clone()).collect();
         let _writing = self.write_lock.lock();
-        self.unlogged
+        self.changes_pending_state_log
             .push(MetadataChange::Topics(configs.clone()))?;
         let before = self.table.load_full();
         let mut topics = before.topics.clone();
@@ -435,7 +436,7 @@ impl TopicConfigManager {
         self.publish(&before, topics);
         self.registrar.topics_changed(names);
         if concerns_others {
-            self.placement_rounds.announce();
+            self.order_layout_sync_tracker.announce();
         }
         Ok(())
     }
@@ -629,7 +630,7 @@ impl TopicConfigManager {
     /// the record, and ends the deletion.
     pub(crate) fn delete(&self, topic: &str) -> Result<bool, PutError> {
         let _writing = self.write_lock.lock();
-        self.unlogged.begin_topic_deletion(topic)?;
+        self.changes_pending_state_log.begin_topic_deletion(topic)?;
         let before = self.table.load_full();
         let Some(deleted) = before.get(topic) else {
             return Ok(false);
@@ -637,8 +638,8 @@ impl TopicConfigManager {
         let mut topics = before.topics.clone();
         topics.remove(topic);
         self.publish(&before, topics);
-        if deleted.placement.is_some() {
-            self.placement_rounds.announce();
+        if deleted.order_queue_layout.is_some() {
+            self.order_layout_sync_tracker.announce();
         }
         self.registrar.register_all();
         Ok(true)
@@ -669,7 +670,9 @@ impl TopicConfigManager {
         }
         let names: Vec<&str> = changed.iter().map(|c| c.topic_name.as_str()).collect();
         // If this is refused, the next registration tries again.
-        let proposed = self.unlogged.push(MetadataChange::Topics(changed.clone()));
+        let proposed = self
+            .changes_pending_state_log
+            .push(MetadataChange::Topics(changed.clone()));
         tracing::info!(?names, ?proposed, "order flags follow the name servers");
         if proposed.is_ok() {
             self.publish(&before, topics);
@@ -718,7 +721,7 @@ impl TopicConfigManager {
         before: &Arc<TopicTable>,
         config: TopicConfig,
     ) -> Result<Arc<Topic>, PutError> {
-        self.unlogged
+        self.changes_pending_state_log
             .push(MetadataChange::Topics(vec![config.clone()]))?;
         let name = config.topic_name.clone();
         let topic = Arc::new(Topic::new(config, None));
@@ -922,7 +925,7 @@ mod tests {
         directory: tempfile::TempDir,
         config_writer: Arc<ConfigFileWriter>,
         // Keeps the registrar's channel open.
-        _pending: crate::node::registrar::NamesrvRegistrarReceiver,
+        _pending: crate::node::registrar::NamesrvRegistrarCommandReceiver,
         registrar: NamesrvRegistrar,
         config: BrokerConfig,
     }

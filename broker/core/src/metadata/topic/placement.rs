@@ -52,7 +52,7 @@ pub fn set_default_placement(
 /// The part of a [`Topic`] whose keys are spread over all broker groups.
 pub struct OrderTopicQueueLayout {
     /// `None` until the first round that has reached all registered masters.
-    pub queues: Option<OrderTopicQueueCounts>,
+    pub queue_counts: Option<OrderTopicQueueCounts>,
     /// The round that the first send has asked for. Tools create or change a topic on one group
     /// after the other, so an earlier round may have seen only some of that.
     pub first_sync_round: OnceLock<u64>,
@@ -62,11 +62,11 @@ impl OrderTopicQueueLayout {
     pub(super) fn new(config: &TopicConfig, before: Option<&Topic>) -> Option<Box<Self>> {
         let first_round = || {
             let same = before.filter(|t| t.config.writable_queues() == config.writable_queues());
-            Some(same?.placement.as_ref()?.first_sync_round.clone())
+            Some(same?.order_queue_layout.as_ref()?.first_sync_round.clone())
         };
         is_placed(config).then(|| {
             Box::new(Self {
-                queues: OrderTopicQueueCounts::of(config),
+                queue_counts: OrderTopicQueueCounts::of(config),
                 first_sync_round: first_round().unwrap_or_default(),
             })
         })
@@ -83,24 +83,24 @@ impl Topic {
 
 /// Starts and counts the rounds. They run one after the other, and are numbered from 1.
 #[derive(Default)]
-pub struct OrderTopicSyncRoundTracker {
+pub struct OrderTopicLayoutSyncTracker {
     round_requested: Notify,
-    must_announce: AtomicBool,
-    last_started: AtomicU64,
-    last_finished: watch::Sender<u64>,
+    must_notify_other_masters: AtomicBool,
+    last_started_round: AtomicU64,
+    last_finished_round: watch::Sender<u64>,
 }
 
-impl OrderTopicSyncRoundTracker {
+impl OrderTopicLayoutSyncTracker {
     /// Asks for a round that begins after this call, and returns its number.
     pub fn request(&self) -> u64 {
-        let number = self.last_started.load(Ordering::SeqCst) + 1;
+        let number = self.last_started_round.load(Ordering::SeqCst) + 1;
         self.round_requested.notify_one();
         number
     }
 
     /// Asks for a round that makes the other masters begin one, because this group has changed.
     pub fn announce(&self) {
-        self.must_announce.store(true, Ordering::SeqCst);
+        self.must_notify_other_masters.store(true, Ordering::SeqCst);
         self.request();
     }
 
@@ -111,25 +111,25 @@ impl OrderTopicSyncRoundTracker {
 
     /// Begins a round. Returns whether it has something to announce.
     pub fn begin(&self) -> bool {
-        self.last_started.fetch_add(1, Ordering::SeqCst);
-        self.must_announce.swap(false, Ordering::SeqCst)
+        self.last_started_round.fetch_add(1, Ordering::SeqCst);
+        self.must_notify_other_masters.swap(false, Ordering::SeqCst)
     }
 
     /// Ends the current round, whatever its outcome.
     pub fn finish(&self) {
-        let current = self.last_started.load(Ordering::SeqCst);
-        self.last_finished.send_replace(current);
+        let current = self.last_started_round.load(Ordering::SeqCst);
+        self.last_finished_round.send_replace(current);
     }
 
     /// Ends all waits, because no round will follow.
     pub fn close(&self) {
-        self.last_finished.send_replace(u64::MAX);
+        self.last_finished_round.send_replace(u64::MAX);
     }
 
     /// Waits for the end of this round.
     pub async fn wait(&self, round: u64) {
-        if *self.last_finished.borrow() < round {
-            let mut finished = self.last_finished.subscribe();
+        if *self.last_finished_round.borrow() < round {
+            let mut finished = self.last_finished_round.subscribe();
             // The sender is a part of `self`.
             let _ = finished.wait_for(|finished| *finished >= round).await;
         }
@@ -139,13 +139,15 @@ impl OrderTopicSyncRoundTracker {
 impl TopicConfigManager {
     /// Whether a topic has a [`OrderTopicQueueLayout`].
     pub fn has_placed_topics(&self) -> bool {
-        self.table().iter().any(|topic| topic.placement.is_some())
+        self.table()
+            .iter()
+            .any(|topic| topic.order_queue_layout.is_some())
     }
 
     /// Tells the other masters about a change of this broker that may concern all its queues.
     pub fn announce_placement(&self) {
         if self.has_placed_topics() {
-            self.placement_rounds.announce();
+            self.order_layout_sync_tracker.announce();
         }
     }
 
@@ -159,9 +161,10 @@ impl TopicConfigManager {
         let _writing = self.write_lock.lock();
         let before = self.table.load_full();
         let changed = |topic: &Topic| {
-            let placement = topic.placement.as_deref()?;
+            let placement = topic.order_queue_layout.as_deref()?;
             let is_renamed = topic.former_order_writer(own).is_some();
-            let is_new = |queues: &OrderTopicQueueCounts| Some(queues) != placement.queues.as_ref();
+            let is_new =
+                |queues: &OrderTopicQueueCounts| Some(queues) != placement.queue_counts.as_ref();
             let queues = next(topic, placement).filter(|queues| is_renamed || is_new(queues))?;
             tracing::info!(topic = topic.name(), %queues, "the queues for ordered messages");
             let mut config = topic.config.clone();
@@ -175,7 +178,7 @@ impl TopicConfigManager {
             return Ok(false);
         }
         let configs = changed.iter().map(|topic| topic.config.clone());
-        self.unlogged
+        self.changes_pending_state_log
             .push(MetadataChange::Topics(configs.collect()))?;
         let mut topics = before.topics.clone();
         for topic in changed {

@@ -112,7 +112,7 @@ pub struct TopicTable {
     pub(super) version: DataVersion,
     /// Created when the table is first read in pages, because each page begins where the last one
     /// ended.
-    sorted: OnceLock<Box<[Arc<Topic>]>>,
+    sorted_topics: OnceLock<Box<[Arc<Topic>]>>,
 }
 
 impl TopicTable {
@@ -120,7 +120,7 @@ impl TopicTable {
         Self {
             topics,
             version,
-            sorted: OnceLock::new(),
+            sorted_topics: OnceLock::new(),
         }
     }
 
@@ -136,7 +136,7 @@ impl TopicTable {
 
     /// All topics, sorted by name.
     pub fn sorted(&self) -> &[Arc<Topic>] {
-        self.sorted.get_or_init(|| {
+        self.sorted_topics.get_or_init(|| {
             let mut topics: Box<[_]> = self.topics.iter().cloned().collect();
             topics.sort_unstable_by(|a, b| a.name().cmp(b.name()));
             topics
@@ -167,7 +167,7 @@ impl TopicTable {
     /// Topics of this table in the format of the file and of request 21: a
     /// `TopicConfigSerializeWrapper` without copies.
     pub fn wrapper<'a>(&'a self, topics: &'a [Arc<Topic>]) -> impl Serialize + 'a {
-        TopicTableWrapper {
+        TopicConfigTableJsonView {
             data_version: &self.version,
             topic_config_table: TopicRows(topics),
         }
@@ -178,7 +178,7 @@ impl TopicTable {
 /// the memory of a map would leave many small gaps between the topics.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct TopicsFile {
+pub(super) struct TopicsJsonFile {
     pub(super) data_version: DataVersion,
     #[serde(deserialize_with = "rows")]
     pub(super) topic_config_table: Vec<TopicConfig>,
@@ -207,7 +207,7 @@ fn rows<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<TopicConfig>, 
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct TopicTableWrapper<'a> {
+struct TopicConfigTableJsonView<'a> {
     data_version: &'a DataVersion,
     topic_config_table: TopicRows<'a>,
 }

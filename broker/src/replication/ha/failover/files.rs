@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use broker_core::node::settings::BrokerSettings;
-use controller::epochs::EpochList;
+use controller::epochs::MasterEpochHistory;
 use controller::member::{ReplicaFailoverStateMachine, StoredReplicaState};
 use protocol::controller::ReplicaId;
 use store::{LastShutdown, MessageStore};
@@ -24,7 +24,7 @@ const BLOCK_BYTES: usize = 4 << 10;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PersistedReplicaMetadata {
     pub(super) id: ReplicaId,
-    pub(super) epochs: EpochList,
+    pub(super) epochs: MasterEpochHistory,
     pub(super) state: StoredReplicaState,
 }
 
@@ -45,13 +45,13 @@ pub(crate) struct ReplicaStateFiles {
     epochs_path: PathBuf,
     state_path: PathBuf,
     /// `cluster#name#`, with which `brokerIdentity` begins.
-    identity_prefix: String,
+    cluster_and_broker_name_prefix: String,
     saved: PersistedReplicaMetadata,
 }
 
 impl ReplicaStateFiles {
     pub(crate) fn new(settings: &BrokerSettings) -> Self {
-        let config = &settings.raw;
+        let config = &settings.raw_config;
         let path = |configured: &str, name| match configured {
             "" => settings.store_root.join(name),
             configured => configured.into(),
@@ -60,7 +60,10 @@ impl ReplicaStateFiles {
             identity_path: path(&config.store_path_broker_identity, "brokerIdentity"),
             epochs_path: path(&config.store_path_epoch_file, "epochFileCheckpoint"),
             state_path: settings.store_root.join("memberState"),
-            identity_prefix: format!("{}#{}#", config.broker_cluster_name, config.broker_name),
+            cluster_and_broker_name_prefix: format!(
+                "{}#{}#",
+                config.broker_cluster_name, config.broker_name
+            ),
             saved: PersistedReplicaMetadata::default(),
         }
     }
@@ -84,9 +87,15 @@ impl ReplicaStateFiles {
     /// Reads the files.
     pub(super) fn load(&mut self, store: &MessageStore) -> io::Result<PersistedReplicaMetadata> {
         let id = |text: &str| {
-            let id = text.trim().strip_prefix(&self.identity_prefix);
-            (id.and_then(|id| id.parse().ok()))
-                .ok_or_else(|| format!("it does not name a member of {}", self.identity_prefix))
+            let id = text
+                .trim()
+                .strip_prefix(&self.cluster_and_broker_name_prefix);
+            (id.and_then(|id| id.parse().ok())).ok_or_else(|| {
+                format!(
+                    "it does not name a member of {}",
+                    self.cluster_and_broker_name_prefix
+                )
+            })
         };
         self.saved = PersistedReplicaMetadata {
             id: read(&self.identity_path, id)?,
@@ -96,7 +105,7 @@ impl ReplicaStateFiles {
         let mut content = self.saved.clone();
         if store.written_offset() == store.min_phy_offset() {
             // Somebody may have removed only the log.
-            content.epochs = EpochList::default();
+            content.epochs = MasterEpochHistory::default();
             content.state.log_id = None;
         }
         if content.epochs.highest() == 0 {
@@ -109,13 +118,13 @@ impl ReplicaStateFiles {
     }
 
     /// Upstream overwrites this file in place, after it has made a backup.
-    fn read_epochs(&self) -> io::Result<EpochList> {
-        let own = read(&self.epochs_path, EpochList::decode);
+    fn read_epochs(&self) -> io::Result<MasterEpochHistory> {
+        let own = read(&self.epochs_path, MasterEpochHistory::decode);
         if own.as_ref().is_ok_and(|epochs| epochs.highest() > 0) {
             return own;
         }
         // A crash can leave half a backup, but one whose read fails may have all epochs.
-        let decode = |text: &str| Ok::<_, Infallible>(EpochList::decode(text).ok());
+        let decode = |text: &str| Ok::<_, Infallible>(MasterEpochHistory::decode(text).ok());
         let backup = read(&self.epochs_backup(), decode)?;
         backup.filter(|epochs| epochs.highest() > 0).map_or(own, Ok)
     }
@@ -135,7 +144,7 @@ impl ReplicaStateFiles {
     /// Writes and syncs the files that have changed.
     pub(super) fn save(&mut self, content: &PersistedReplicaMetadata) -> io::Result<()> {
         if content.id != self.saved.id {
-            let identity = format!("{}{}", self.identity_prefix, content.id);
+            let identity = format!("{}{}", self.cluster_and_broker_name_prefix, content.id);
             write(&self.identity_path, identity.as_bytes())?;
         }
         if content.epochs != self.saved.epochs {
@@ -250,7 +259,7 @@ mod tests {
             identity_path: PathBuf::new(),
             epochs_path: directory.path().join("epochs"),
             state_path: PathBuf::new(),
-            identity_prefix: String::new(),
+            cluster_and_broker_name_prefix: String::new(),
             saved: PersistedReplicaMetadata::default(),
         };
         assert_eq!(files.read_epochs().unwrap().highest(), 0);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use admin::AdminClient;
 use broker_core::node::BrokerLifecyclePhase;
-use broker_core::replication::election::HeartbeatError;
+use broker_core::replication::election::ControllerHeartbeatError;
 use controller::HEARTBEAT_INTERVAL;
 use protocol::controller::admin::GetMetaDataResponseHeader;
 use protocol::controller::{FORWARD_TO, ReplicaHeartbeat, ReplicaHeartbeatResponse};
@@ -13,7 +13,7 @@ use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{InvokeError, LogThrottle};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::FailoverService;
+use super::ControllerModeFailoverService;
 use crate::replication::log_health::{CommitLogHealthMonitor, CommitLogHealthSample};
 
 /// Shorter outages are not logged: the name servers elect their leader in less.
@@ -34,7 +34,7 @@ const FORWARDING_TIMEOUTS: u32 = 5;
 #[derive(Default)]
 struct ControllerLeaderRoute {
     /// The index of the last known leader in `controllerAddr`.
-    leader_index: usize,
+    leader_address_index: usize,
     forwarder: Option<HeartbeatForwardingController>,
 }
 
@@ -48,7 +48,7 @@ struct HeartbeatForwardingController {
 }
 
 /// Sends heartbeats until the broker stops: in intervals, and at once after an event.
-pub(super) async fn run(failover: &FailoverService) {
+pub(super) async fn run(failover: &ControllerModeFailoverService) {
     let broker = &failover.broker;
     let (store, clock) = (&broker.store, &broker.node.clock);
     let mut health = CommitLogHealthMonitor::new(&broker.node.settings, Instant::now());
@@ -82,7 +82,7 @@ pub(super) async fn run(failover: &FailoverService) {
                 (failover.member()).accept(&report, response, sent_at, answered_at);
                 failover.election().set_controller_contact(Ok(answered_at));
                 failover
-                    .has_no_successor
+                    .is_unfit_without_successor
                     .store(keeps_master, Ordering::Release);
             }
             Err(reason) => {
@@ -95,17 +95,17 @@ pub(super) async fn run(failover: &FailoverService) {
                 failover.election().set_controller_contact(Err(reason));
                 let is_lost = clock.monotonic() - answered_at >= CONTROLLER_ELECTION_LIMIT;
                 failover
-                    .has_no_successor
+                    .is_unfit_without_successor
                     .store(!may_lead && is_lost, Ordering::Release);
             }
         }
         failover.refresh();
-        let _ = timeout(HEARTBEAT_INTERVAL, failover.wants_heartbeat.notified()).await;
+        let _ = timeout(HEARTBEAT_INTERVAL, failover.heartbeat_requested.notified()).await;
     }
 }
 
 /// While the controller does not answer, asks the other members whether it has elected a master.
-pub(super) async fn ask_peers(failover: &FailoverService) {
+pub(super) async fn ask_peers(failover: &ControllerModeFailoverService) {
     let admin = AdminClient::new(failover.client.clone(), "").with_timeout(PEER_TIMEOUT);
     loop {
         sleep(PEER_INTERVAL).await;
@@ -131,14 +131,14 @@ pub(super) async fn ask_peers(failover: &FailoverService) {
 /// Tries each name server once, beginning with the last known leader. If they have a leader that
 /// does not answer, a follower forwards the heartbeat to it.
 async fn send(
-    failover: &FailoverService,
+    failover: &ControllerModeFailoverService,
     route: &mut ControllerLeaderRoute,
     report: &ReplicaHeartbeat,
-) -> Result<ReplicaHeartbeatResponse, HeartbeatError> {
+) -> Result<ReplicaHeartbeatResponse, ControllerHeartbeatError> {
     let addresses = &failover.controller_addresses;
     let request = RemotingCommand::request(request_code::CONTROLLER_MEMBER_HEARTBEAT);
     let request = request.json_body(report);
-    let mut reason = HeartbeatError::NoLeader;
+    let mut reason = ControllerHeartbeatError::NoLeader;
     let is_expired = |known: &mut HeartbeatForwardingController| {
         known.expires_at.is_none_or(|at| at <= Instant::now())
     };
@@ -149,7 +149,7 @@ async fn send(
     let period = failover.broker.node.settings.election_timeout.duration() * FORWARDING_TIMEOUTS;
     let mut forwarder = None;
     for _ in addresses {
-        let address = &addresses[route.leader_index];
+        let address = &addresses[route.leader_address_index];
         match invoke(failover, address, request.clone()).await {
             Ok(response) if response.code == response_code::CONTROLLER_NOT_LEADER => {
                 let header = response.header::<GetMetaDataResponseHeader>();
@@ -164,7 +164,7 @@ async fn send(
                 }
             }
             Ok(response) if response.code == response_code::REQUEST_CODE_NOT_SUPPORTED => {
-                reason = HeartbeatError::NotController {
+                reason = ControllerHeartbeatError::NotController {
                     address: address.clone(),
                 };
             }
@@ -172,7 +172,7 @@ async fn send(
             Err(error) if addresses.len() == 1 => reason = error.into(),
             Err(_) => {}
         }
-        route.leader_index = (route.leader_index + 1) % addresses.len();
+        route.leader_address_index = (route.leader_address_index + 1) % addresses.len();
     }
     route.forwarder = forwarder;
     (forward(failover, route, &request).await).unwrap_or(Err(reason))
@@ -180,10 +180,10 @@ async fn send(
 
 /// `None` without a response of the leader. The forwarder is then forgotten.
 async fn forward(
-    failover: &FailoverService,
+    failover: &ControllerModeFailoverService,
     route: &mut ControllerLeaderRoute,
     request: &RemotingCommand,
-) -> Option<Result<ReplicaHeartbeatResponse, HeartbeatError>> {
+) -> Option<Result<ReplicaHeartbeatResponse, ControllerHeartbeatError>> {
     let forwarder = route.forwarder.take()?;
     let request = request.clone().with_ext(FORWARD_TO, &forwarder.leader_id);
     let response = invoke(failover, &forwarder.address, request).await.ok()?;
@@ -196,7 +196,7 @@ async fn forward(
 }
 
 async fn invoke(
-    failover: &FailoverService,
+    failover: &ControllerModeFailoverService,
     address: &str,
     request: RemotingCommand,
 ) -> Result<RemotingCommand, InvokeError> {
@@ -213,15 +213,15 @@ async fn invoke(
 fn read_response(
     address: &str,
     response: RemotingCommand,
-) -> Result<ReplicaHeartbeatResponse, HeartbeatError> {
+) -> Result<ReplicaHeartbeatResponse, ControllerHeartbeatError> {
     if !response.is_success() {
         let remark = response.remark.unwrap_or_default();
-        return Err(HeartbeatError::Refused {
+        return Err(ControllerHeartbeatError::Refused {
             address: address.to_owned(),
             remark,
         });
     }
-    serde_json::from_slice(&response.body).map_err(|error| HeartbeatError::Body {
+    serde_json::from_slice(&response.body).map_err(|error| ControllerHeartbeatError::Body {
         address: address.to_owned(),
         error,
     })

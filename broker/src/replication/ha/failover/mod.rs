@@ -20,8 +20,8 @@ use broker_core::replication::election::{
     ControllerModeReplicaState, is_synchronous, required_replicas,
 };
 use controller::HEARTBEAT_INTERVAL;
-use controller::in_sync::{InSyncTracker, ReplicationWatermarks};
-use controller::member::{AssignedRole, ReplicaFailoverStateMachine};
+use controller::in_sync::{ReplicationWatermarks, SyncStateSetTracker};
+use controller::member::{AssignedReplicaRole, ReplicaFailoverStateMachine};
 use protocol::controller::{ReplicaAddresses, ReplicaHeartbeat, ReportedReplicaRole};
 use remoting::{LogThrottle, RemotingClient};
 use runtime::sync::{Mutex, MutexGuard};
@@ -33,27 +33,27 @@ use self::files::PersistedReplicaMetadata;
 pub(crate) use self::files::ReplicaStateFiles;
 
 /// The running part of a member.
-pub(crate) struct FailoverService {
+pub(crate) struct ControllerModeFailoverService {
     broker: Arc<BrokerState>,
-    election: Arc<ControllerModeReplicaState>,
+    replica_state: Arc<ControllerModeReplicaState>,
     controller_addresses: Vec<String>,
     client: RemotingClient,
     /// Locked on threads that may block.
     files: Arc<Mutex<ReplicaStateFiles>>,
     /// The last published [`ReplicaFailoverStateMachine::assignment`].
-    pub(super) assignment: watch::Sender<AssignedRole>,
+    pub(super) assignment: watch::Sender<AssignedReplicaRole>,
     /// Notified after heartbeats and reports of slaves.
-    pub(super) report_handled: Notify,
+    pub(super) heartbeat_or_report_handled: Notify,
     /// This member may not lead, and the controller has named nobody to take over.
-    has_no_successor: AtomicBool,
-    wants_heartbeat: Notify,
+    is_unfit_without_successor: AtomicBool,
+    heartbeat_requested: Notify,
 }
 
-impl FailoverService {
+impl ControllerModeFailoverService {
     /// Reads the member's files and closes the log for appends. Returns `None` for a broker with a
     /// fixed role, whose files from controller mode it removes.
     pub(crate) fn prepare(broker: &Arc<BrokerState>) -> io::Result<Option<Self>> {
-        let (node, config) = (&broker.node, &broker.node.settings.raw);
+        let (node, config) = (&broker.node, &broker.node.settings.raw_config);
         let mut files = ReplicaStateFiles::new(&node.settings);
         if !config.enable_controller_mode {
             return files.remove().map(|()| None);
@@ -78,27 +78,27 @@ impl FailoverService {
         };
         let member = ReplicaFailoverStateMachine::new(identity, content.state, content.epochs);
         let shared = broker
-            .election
+            .controller_mode_state
             .get_or_init(|| Arc::new(ControllerModeReplicaState::new(member)));
         Ok(Some(Self {
             broker: Arc::clone(broker),
-            election: Arc::clone(shared),
+            replica_state: Arc::clone(shared),
             controller_addresses: node.settings.controller_addresses(),
             client: node.client(),
             files: Arc::new(Mutex::new(files)),
             assignment: watch::Sender::default(),
-            report_handled: Notify::new(),
-            has_no_successor: AtomicBool::new(false),
-            wants_heartbeat: Notify::new(),
+            heartbeat_or_report_handled: Notify::new(),
+            is_unfit_without_successor: AtomicBool::new(false),
+            heartbeat_requested: Notify::new(),
         }))
     }
 
     pub(super) fn election(&self) -> &ControllerModeReplicaState {
-        &self.election
+        &self.replica_state
     }
 
     pub(super) fn member(&self) -> MutexGuard<'_, ReplicaFailoverStateMachine> {
-        self.election.replica()
+        self.replica_state.replica()
     }
 
     pub(super) fn now(&self) -> Duration {
@@ -123,7 +123,7 @@ impl FailoverService {
 
     /// Sends the next heartbeat without waiting for its interval.
     pub(super) fn report_now(&self) {
-        self.wants_heartbeat.notify_one();
+        self.heartbeat_requested.notify_one();
     }
 
     /// Ends the leadership of this epoch, unless a member that could be elected lacks a part of
@@ -163,7 +163,7 @@ impl FailoverService {
         if self.files.try_lock().is_some_and(is_saved) {
             return Ok(());
         }
-        let (files, shared) = (Arc::clone(&self.files), Arc::clone(&self.election));
+        let (files, shared) = (Arc::clone(&self.files), Arc::clone(&self.replica_state));
         spawn_blocking(move || Self::save_blocking(&files, &shared)).await?
     }
 
@@ -200,7 +200,7 @@ impl FailoverService {
             return;
         }
         self.member().distrust();
-        if let Err(error) = Self::save_blocking(&self.files, &self.election) {
+        if let Err(error) = Self::save_blocking(&self.files, &self.replica_state) {
             tracing::warn!(%error, "cannot save the state of this member");
         }
     }
@@ -232,9 +232,9 @@ impl FailoverService {
             let member = self.member();
             (member.assignment(), member.last_report().activity)
         };
-        let review = |slaves: &mut InSyncTracker| slaves.review(now, || store.hold_confirm());
+        let review = |slaves: &mut SyncStateSetTracker| slaves.review(now, || store.hold_confirm());
         let reviewed = match assignment {
-            AssignedRole::Lead(epoch) => self.with_slaves(epoch, review),
+            AssignedReplicaRole::Lead(epoch) => self.with_slaves(epoch, review),
             _ => None,
         };
         match reviewed {
@@ -248,7 +248,7 @@ impl FailoverService {
             ReportedReplicaRole::MasterRefused | ReportedReplicaRole::MasterSilent
         );
         let master = match &assignment {
-            AssignedRole::Follow(_, master) if !is_lost => MasterAddress {
+            AssignedReplicaRole::Follow(_, master) if !is_lost => MasterAddress {
                 address: Some(master.for_brokers.clone()),
                 ha_address: Some(master.replication.clone()),
             },
@@ -260,7 +260,7 @@ impl FailoverService {
             *known = assignment;
             is_new
         });
-        self.report_handled.notify_waiters();
+        self.heartbeat_or_report_handled.notify_waiters();
     }
 
     /// Changes what the master of this epoch knows of its slaves, then shows messages and sends
@@ -268,13 +268,13 @@ impl FailoverService {
     pub(super) fn with_slaves<T>(
         &self,
         epoch: u64,
-        change: impl FnOnce(&mut InSyncTracker) -> T,
+        change: impl FnOnce(&mut SyncStateSetTracker) -> T,
     ) -> Option<(T, ReplicationWatermarks)> {
         let BrokerState {
             node,
             store,
             replicas,
-            acks,
+            pending_send_acks: acks,
             ..
         } = &*self.broker;
         let config = node.config();
@@ -282,12 +282,16 @@ impl FailoverService {
             let mut member = self.member();
             let slaves = member.tracker(epoch)?;
             let (result, mut marks) = (change(slaves), slaves.marks(required_replicas(&config)));
-            marks.has_enough_in_sync &= !member.is_isolated(self.now());
+            marks.has_enough_in_sync_replicas &= !member.is_isolated(self.now());
             (result, marks)
         };
-        let is_leased = marks.has_enough_in_sync && !is_synchronous(&config);
-        let lease = marks.lease_until.filter(|_| is_leased);
-        replicas.set_marks(marks.replicated_offset, lease, marks.has_enough_in_sync);
+        let is_leased = marks.has_enough_in_sync_replicas && !is_synchronous(&config);
+        let lease = marks.master_lease_until.filter(|_| is_leased);
+        replicas.set_marks(
+            marks.min_replicas_acked_offset,
+            lease,
+            marks.has_enough_in_sync_replicas,
+        );
         store.advance_confirm(marks.confirm_offset);
         acks.release_replicated(&store.watermarks(), replicas.replicated_position());
         Some((result, marks))
@@ -311,9 +315,9 @@ impl FailoverService {
     /// about to join the in-sync set will be one.
     pub(super) fn expects_successor(&self) -> bool {
         let is_joining = |slave: &Arc<_>| !super::is_in_sync(&self.broker, slave);
-        let has_controller = self.election.controller_error(self.now()).is_none();
+        let has_controller = self.replica_state.controller_error(self.now()).is_none();
         has_controller && self.broker.replicas.slaves().iter().any(is_joining)
-            || !self.has_no_successor.load(Ordering::Acquire)
+            || !self.is_unfit_without_successor.load(Ordering::Acquire)
     }
 }
 

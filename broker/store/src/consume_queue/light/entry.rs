@@ -24,7 +24,7 @@ pub(super) const MAX_ENTRY: usize = 11 + 2 * (32 + 8 * LEVELS) + MAX_TOPIC + TRA
 
 /// Positions in the journal. The one of level `l` is that of the newest earlier unit whose offset
 /// plus one is a multiple of `16^l`.
-pub(super) type SkipListLinks = SmallVec<[u64; LEVELS]>;
+pub(super) type LightQueueSkipListLinks = SmallVec<[u64; LEVELS]>;
 
 /// Number of links of the unit with this offset.
 pub(super) fn levels(offset: i64) -> usize {
@@ -43,24 +43,24 @@ pub(super) fn best_link(from: i64, links: &[u64], target: i64) -> Option<(u64, i
 
 /// What is in memory of one light queue. The default is a queue that does not exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct LightQueueHead {
+pub(super) struct LightQueueState {
     pub(super) min_offset: i64,
     pub(super) max_offset: i64,
-    pub(super) last_timestamp: i64,
+    pub(super) last_store_timestamp: i64,
     /// Units of this name before this position of the log are expired, or were removed.
     pub(super) min_phy_offset: u64,
     /// The links that the next unit would have on each level. Short queues need only the first.
-    last_unit_link: u64,
+    last_unit_journal_position: u64,
     upper_skip_links: Option<Box<[u64; LEVELS - 1]>>,
 }
 
-impl LightQueueHead {
+impl LightQueueState {
     /// A queue without units whose next offset is `end`.
     pub(super) fn empty(end: i64, last_timestamp: i64) -> Self {
         Self {
             min_offset: end,
             max_offset: end,
-            last_timestamp,
+            last_store_timestamp: last_timestamp,
             ..Self::default()
         }
     }
@@ -69,15 +69,15 @@ impl LightQueueHead {
         self.min_offset >= self.max_offset
     }
 
-    pub(super) fn links(&self, levels: usize) -> SkipListLinks {
+    pub(super) fn links(&self, levels: usize) -> LightQueueSkipListLinks {
         let upper = self.upper_skip_links.as_deref().unwrap_or(&[0; LEVELS - 1]);
-        let mut links = SkipListLinks::from_slice(&[self.last_unit_link]);
+        let mut links = LightQueueSkipListLinks::from_slice(&[self.last_unit_journal_position]);
         links.extend_from_slice(&upper[..levels - 1]);
         links
     }
 
     /// The links from which a search starts.
-    pub(super) fn all_links(&self) -> SkipListLinks {
+    pub(super) fn all_links(&self) -> LightQueueSkipListLinks {
         self.links(self.stored_levels())
     }
 
@@ -92,7 +92,7 @@ impl LightQueueHead {
     pub(super) fn set_links(&mut self, links: impl IntoIterator<Item = u64>) {
         for (level, link) in links.into_iter().enumerate() {
             match level {
-                0 => self.last_unit_link = link,
+                0 => self.last_unit_journal_position = link,
                 _ => self.upper_skip_links.get_or_insert_default()[level - 1] = link,
             }
         }
@@ -102,7 +102,7 @@ impl LightQueueHead {
         for field in [
             self.min_offset,
             self.max_offset,
-            self.last_timestamp,
+            self.last_store_timestamp,
             self.min_phy_offset as i64,
         ] {
             out.extend_from_slice(&field.to_be_bytes());
@@ -110,11 +110,11 @@ impl LightQueueHead {
         encode_links(&self.all_links(), out);
     }
 
-    fn decode(fields: &mut FieldReader<'_>) -> Option<Self> {
+    fn decode(fields: &mut JournalEntryFieldReader<'_>) -> Option<Self> {
         let mut head = Self {
             min_offset: fields.i64()?,
             max_offset: fields.i64()?,
-            last_timestamp: fields.i64()?,
+            last_store_timestamp: fields.i64()?,
             min_phy_offset: fields.u64()?,
             ..Self::default()
         };
@@ -125,44 +125,45 @@ impl LightQueueHead {
     }
 }
 
-/// One message of a light queue. Its record is at the [`CommitLogOrderKey::position`] of the entry.
+/// One message of a light queue. Its record is at the [`CommitLogPointAtOrBeforeRecord::position`]
+/// of the entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LightQueueUnit {
     pub(super) queue_offset: i64,
-    pub(super) size: i32,
+    pub(super) record_size: i32,
     pub(super) tags_code: i64,
-    pub(super) timestamp: i64,
+    pub(super) store_timestamp: i64,
     /// The queue was empty before.
-    pub(super) is_first: bool,
-    pub(super) links: SkipListLinks,
+    pub(super) is_first_in_queue: bool,
+    pub(super) links: LightQueueSkipListLinks,
 }
 
 /// What the end of the table says about the journal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct HeadTableJournalWatermarks {
+pub(super) struct LightQueueSnapshotJournalPositions {
     /// The table has all entries below this position.
-    pub(super) complete_until: u64,
+    pub(super) fully_included_until: u64,
     /// It has none from this position on, and may have those in between.
-    pub(super) partial_until: u64,
+    pub(super) partly_included_until: u64,
     /// Its minimum offsets lie behind the units below this position.
-    pub(super) expired_until: u64,
+    pub(super) expiry_applied_until: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum JournalEntryPayload {
+pub(super) enum LightQueueJournalPayload {
     Unit(LightQueueUnit),
     /// The queue's new state and, in the journal, the former one.
-    Head(LightQueueHead, Option<LightQueueHead>),
+    Head(LightQueueState, Option<LightQueueState>),
     /// Only says how far the log has been read.
     Progress,
-    TableEnd(HeadTableJournalWatermarks),
+    TableEnd(LightQueueSnapshotJournalPositions),
 }
 
 /// A place in the log: at a record, or before it. Orders never decrease within the journal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct CommitLogOrderKey(u64);
+pub(super) struct CommitLogPointAtOrBeforeRecord(u64);
 
-impl CommitLogOrderKey {
+impl CommitLogPointAtOrBeforeRecord {
     pub(super) fn before(position: u64) -> Self {
         Self(position.saturating_mul(2))
     }
@@ -177,15 +178,15 @@ impl CommitLogOrderKey {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct JournalEntry<'a> {
-    pub(super) log_point: CommitLogOrderKey,
+pub(super) struct LightQueueJournalEntry<'a> {
+    pub(super) commit_log_point: CommitLogPointAtOrBeforeRecord,
     pub(super) queue_name: &'a str,
-    pub(super) change: JournalEntryPayload,
+    pub(super) payload: LightQueueJournalPayload,
 }
 
-struct FieldReader<'a>(&'a [u8]);
+struct JournalEntryFieldReader<'a>(&'a [u8]);
 
-impl FieldReader<'_> {
+impl JournalEntryFieldReader<'_> {
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (field, rest) = self.0.split_first_chunk()?;
         self.0 = rest;
@@ -200,8 +201,8 @@ impl FieldReader<'_> {
         self.take().map(i64::from_be_bytes)
     }
 
-    fn links(&mut self, levels: usize) -> Option<SkipListLinks> {
-        let mut links = SkipListLinks::new();
+    fn links(&mut self, levels: usize) -> Option<LightQueueSkipListLinks> {
+        let mut links = LightQueueSkipListLinks::new();
         for _ in 0..levels {
             links.push(self.u64()?);
         }
@@ -215,34 +216,38 @@ fn encode_links(links: &[u64], out: &mut Vec<u8>) {
     }
 }
 
-impl<'a> JournalEntry<'a> {
+impl<'a> LightQueueJournalEntry<'a> {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
-        let kind = match &self.change {
-            JournalEntryPayload::Unit(unit) => 1 + u8::from(unit.is_first),
-            JournalEntryPayload::Head(_, former) => 3 + u8::from(former.is_some()),
-            JournalEntryPayload::Progress => 5,
-            JournalEntryPayload::TableEnd(_) => 6,
+        let kind = match &self.payload {
+            LightQueueJournalPayload::Unit(unit) => 1 + u8::from(unit.is_first_in_queue),
+            LightQueueJournalPayload::Head(_, former) => 3 + u8::from(former.is_some()),
+            LightQueueJournalPayload::Progress => 5,
+            LightQueueJournalPayload::TableEnd(_) => 6,
         };
         out.extend_from_slice(&[0, 0, kind]);
-        out.extend_from_slice(&self.log_point.0.to_be_bytes());
-        match &self.change {
-            JournalEntryPayload::Unit(unit) => {
+        out.extend_from_slice(&self.commit_log_point.0.to_be_bytes());
+        match &self.payload {
+            LightQueueJournalPayload::Unit(unit) => {
                 out.extend_from_slice(&unit.queue_offset.to_be_bytes());
-                out.extend_from_slice(&unit.size.to_be_bytes());
+                out.extend_from_slice(&unit.record_size.to_be_bytes());
                 out.extend_from_slice(&unit.tags_code.to_be_bytes());
-                out.extend_from_slice(&unit.timestamp.to_be_bytes());
+                out.extend_from_slice(&unit.store_timestamp.to_be_bytes());
                 encode_links(&unit.links, out);
             }
-            JournalEntryPayload::Head(head, former) => {
+            LightQueueJournalPayload::Head(head, former) => {
                 head.encode(out);
                 if let Some(former) = former {
                     former.encode(out);
                 }
             }
-            JournalEntryPayload::Progress => {}
-            JournalEntryPayload::TableEnd(end) => encode_links(
-                &[end.complete_until, end.partial_until, end.expired_until],
+            LightQueueJournalPayload::Progress => {}
+            LightQueueJournalPayload::TableEnd(end) => encode_links(
+                &[
+                    end.fully_included_until,
+                    end.partly_included_until,
+                    end.expiry_applied_until,
+                ],
                 out,
             ),
         }
@@ -261,37 +266,40 @@ impl<'a> JournalEntry<'a> {
         if crc32fast::hash(content).to_be_bytes() != *crc {
             return None;
         }
-        let mut fields = FieldReader(content.get(2..content.len().checked_sub(2)?)?);
-        let ([kind], log_point) = (fields.take()?, CommitLogOrderKey(fields.u64()?));
+        let mut fields = JournalEntryFieldReader(content.get(2..content.len().checked_sub(2)?)?);
+        let ([kind], log_point) = (
+            fields.take()?,
+            CommitLogPointAtOrBeforeRecord(fields.u64()?),
+        );
         let change = match kind {
             1 | 2 => {
                 let queue_offset = fields.i64().filter(|n| (0..i64::MAX).contains(n))?;
-                JournalEntryPayload::Unit(LightQueueUnit {
+                LightQueueJournalPayload::Unit(LightQueueUnit {
                     queue_offset,
-                    size: i32::from_be_bytes(fields.take()?),
+                    record_size: i32::from_be_bytes(fields.take()?),
                     tags_code: fields.i64()?,
-                    timestamp: fields.i64()?,
-                    is_first: kind == 2,
+                    store_timestamp: fields.i64()?,
+                    is_first_in_queue: kind == 2,
                     links: fields.links(levels(queue_offset))?,
                 })
             }
-            3 => JournalEntryPayload::Head(LightQueueHead::decode(&mut fields)?, None),
-            4 => JournalEntryPayload::Head(
-                LightQueueHead::decode(&mut fields)?,
-                Some(LightQueueHead::decode(&mut fields)?),
+            3 => LightQueueJournalPayload::Head(LightQueueState::decode(&mut fields)?, None),
+            4 => LightQueueJournalPayload::Head(
+                LightQueueState::decode(&mut fields)?,
+                Some(LightQueueState::decode(&mut fields)?),
             ),
-            5 => JournalEntryPayload::Progress,
-            6 => JournalEntryPayload::TableEnd(HeadTableJournalWatermarks {
-                complete_until: fields.u64()?,
-                partial_until: fields.u64()?,
-                expired_until: fields.u64()?,
+            5 => LightQueueJournalPayload::Progress,
+            6 => LightQueueJournalPayload::TableEnd(LightQueueSnapshotJournalPositions {
+                fully_included_until: fields.u64()?,
+                partly_included_until: fields.u64()?,
+                expiry_applied_until: fields.u64()?,
             }),
             _ => return None,
         };
         let entry = Self {
-            log_point,
+            commit_log_point: log_point,
             queue_name: std::str::from_utf8(fields.0).ok()?,
-            change,
+            payload: change,
         };
         Some((entry, length))
     }
@@ -303,38 +311,41 @@ mod tests {
 
     #[test]
     fn entries_read_back_and_no_damaged_one_does() {
-        let mut long = LightQueueHead::empty(4096, 9);
+        let mut long = LightQueueState::empty(4096, 9);
         long.set_links(1..=LEVELS as u64);
         let unit = LightQueueUnit {
             queue_offset: 255,
-            size: 100,
+            record_size: 100,
             tags_code: -1,
-            timestamp: 7,
-            is_first: true,
-            links: SkipListLinks::from_slice(&[1, 2, 3]),
+            store_timestamp: 7,
+            is_first_in_queue: true,
+            links: LightQueueSkipListLinks::from_slice(&[1, 2, 3]),
         };
         let queue = "q".repeat(MAX_TOPIC);
         for change in [
-            JournalEntryPayload::Unit(unit),
-            JournalEntryPayload::Head(LightQueueHead::empty(3, 4), None),
-            JournalEntryPayload::Head(long.clone(), Some(long)),
-            JournalEntryPayload::Progress,
-            JournalEntryPayload::TableEnd(HeadTableJournalWatermarks::default()),
+            LightQueueJournalPayload::Unit(unit),
+            LightQueueJournalPayload::Head(LightQueueState::empty(3, 4), None),
+            LightQueueJournalPayload::Head(long.clone(), Some(long)),
+            LightQueueJournalPayload::Progress,
+            LightQueueJournalPayload::TableEnd(LightQueueSnapshotJournalPositions::default()),
         ] {
-            let entry = JournalEntry {
-                log_point: CommitLogOrderKey::at(77),
+            let entry = LightQueueJournalEntry {
+                commit_log_point: CommitLogPointAtOrBeforeRecord::at(77),
                 queue_name: &queue,
-                change,
+                payload: change,
             };
             let mut bytes = Vec::new();
             entry.encode(&mut bytes);
             assert!(bytes.len() <= MAX_ENTRY);
-            assert_eq!(JournalEntry::decode(&bytes), Some((entry, bytes.len())));
+            assert_eq!(
+                LightQueueJournalEntry::decode(&bytes),
+                Some((entry, bytes.len()))
+            );
             for at in 0..bytes.len() {
                 let mut damaged = bytes.clone();
                 damaged[at] ^= 0x10;
-                assert_eq!(JournalEntry::decode(&damaged), None);
-                assert_eq!(JournalEntry::decode(&bytes[..at]), None);
+                assert_eq!(LightQueueJournalEntry::decode(&damaged), None);
+                assert_eq!(LightQueueJournalEntry::decode(&bytes[..at]), None);
             }
         }
     }

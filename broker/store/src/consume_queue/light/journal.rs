@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use runtime::sync::{Mutex, RwLock};
 
-use super::entry::{JournalEntry, MAX_ENTRY};
+use super::entry::{LightQueueJournalEntry, MAX_ENTRY};
 use crate::commit_log::segment::{file_name, numbered_files};
 use crate::consume_queue::remove_directory;
 use crate::error::StoreError;
@@ -26,25 +26,25 @@ pub(super) struct LightQueueJournal {
     /// A file that has reached this size gets no more entries.
     file_size: u64,
     /// Locked first, while files are written, synced, cut or deleted.
-    progress: Mutex<JournalWatermarks>,
-    files: RwLock<BTreeMap<u64, Arc<File>>>,
-    tail: Mutex<JournalTailBuffer>,
+    watermarks: Mutex<LightQueueJournalWatermarks>,
+    files_by_start_position: RwLock<BTreeMap<u64, Arc<File>>>,
+    tail: Mutex<LightQueueJournalTailBuffer>,
 }
 
 #[derive(Default)]
-struct JournalWatermarks {
+struct LightQueueJournalWatermarks {
     written_position: u64,
     synced_position: u64,
 }
 
 #[derive(Default)]
-struct JournalTailBuffer {
-    /// Not greater than [`JournalWatermarks::written_position`].
+struct LightQueueJournalTailBuffer {
+    /// Not greater than [`LightQueueJournalWatermarks::written_position`].
     start_position: u64,
     bytes: Vec<u8>,
 }
 
-impl JournalTailBuffer {
+impl LightQueueJournalTailBuffer {
     fn end(&self) -> u64 {
         self.start_position + self.bytes.len() as u64
     }
@@ -70,12 +70,12 @@ impl LightQueueJournal {
             dir,
             disk,
             file_size,
-            progress: Mutex::new(JournalWatermarks {
+            watermarks: Mutex::new(LightQueueJournalWatermarks {
                 written_position: end,
                 synced_position: 0,
             }),
-            files: RwLock::new(files),
-            tail: Mutex::new(JournalTailBuffer {
+            files_by_start_position: RwLock::new(files),
+            tail: Mutex::new(LightQueueJournalTailBuffer {
                 start_position: end,
                 bytes: Vec::new(),
             }),
@@ -91,7 +91,7 @@ impl LightQueueJournal {
     }
 
     pub(super) fn has_files(&self) -> bool {
-        !self.files.read().is_empty()
+        !self.files_by_start_position.read().is_empty()
     }
 
     /// An empty file beside the directory, which shows that there has been a journal.
@@ -105,7 +105,11 @@ impl LightQueueJournal {
     }
 
     pub(super) fn start(&self) -> u64 {
-        self.files.read().keys().next().map_or(0, |base| *base)
+        self.files_by_start_position
+            .read()
+            .keys()
+            .next()
+            .map_or(0, |base| *base)
     }
 
     pub(super) fn end(&self) -> u64 {
@@ -113,7 +117,7 @@ impl LightQueueJournal {
     }
 
     /// Adds an entry in memory and returns its position.
-    pub(super) fn append(&self, entry: &JournalEntry<'_>) -> u64 {
+    pub(super) fn append(&self, entry: &LightQueueJournalEntry<'_>) -> u64 {
         let mut tail = self.tail.lock();
         let position = tail.end();
         entry.encode(&mut tail.bytes);
@@ -135,7 +139,7 @@ impl LightQueueJournal {
         if let Some(n) = self.read_from_memory(position, buffer) {
             return Ok(n);
         }
-        let files = self.files.read();
+        let files = self.files_by_start_position.read();
         let Some((&base, file)) = files.range(..=position).next_back() else {
             return Ok(0);
         };
@@ -154,7 +158,7 @@ impl LightQueueJournal {
 
     /// Writes the new entries.
     pub(super) fn write(&self) -> Result<(), StoreError> {
-        let mut progress = self.progress.lock();
+        let mut progress = self.watermarks.lock();
         let from = progress.written_position;
         let mut bytes = vec![0; (self.end() - from) as usize];
         if bytes.is_empty() {
@@ -178,7 +182,7 @@ impl LightQueueJournal {
     }
 
     fn file_for(&self, position: u64) -> io::Result<(u64, Arc<File>)> {
-        if let Some((base, file)) = self.files.read().last_key_value()
+        if let Some((base, file)) = self.files_by_start_position.read().last_key_value()
             && position - base < self.file_size
         {
             return Ok((*base, Arc::clone(file)));
@@ -193,7 +197,9 @@ impl LightQueueJournal {
             .open(self.dir.join(file_name(position)))?;
         self.sync_directory()?;
         let file = Arc::new(file);
-        self.files.write().insert(position, Arc::clone(&file));
+        self.files_by_start_position
+            .write()
+            .insert(position, Arc::clone(&file));
         Ok((position, file))
     }
 
@@ -203,8 +209,11 @@ impl LightQueueJournal {
 
     /// Makes everything written so far durable.
     pub(super) fn sync(&self) -> Result<(), StoreError> {
-        let mut progress = self.progress.lock();
-        let (files, mut end) = (self.files.read().clone(), progress.written_position);
+        let mut progress = self.watermarks.lock();
+        let (files, mut end) = (
+            self.files_by_start_position.read().clone(),
+            progress.written_position,
+        );
         for (base, file) in files.iter().rev() {
             if end <= progress.synced_position {
                 break;
@@ -218,8 +227,11 @@ impl LightQueueJournal {
 
     /// Removes the entries from `position` on. They do not return after a power cut.
     pub(super) fn cut(&self, position: u64) -> Result<(), StoreError> {
-        let mut progress = self.progress.lock();
-        let removed = self.files.write().split_off(&(position + 1));
+        let mut progress = self.watermarks.lock();
+        let removed = self
+            .files_by_start_position
+            .write()
+            .split_off(&(position + 1));
         for base in removed.keys().rev() {
             fs::remove_file(self.dir.join(file_name(*base))).map_err(self.error("remove"))?;
             self.sync_directory().map_err(self.sync_error())?;
@@ -227,7 +239,7 @@ impl LightQueueJournal {
         // A write that failed may have left bytes behind `written_position`.
         progress.written_position = progress.written_position.min(position);
         progress.synced_position = progress.synced_position.min(position);
-        let last = self.files.read().clone().pop_last();
+        let last = self.files_by_start_position.read().clone().pop_last();
         if let Some((base, file)) = last {
             let length = progress.written_position - base;
             if file.metadata().map_err(self.error("look at"))?.len() > length {
@@ -244,30 +256,34 @@ impl LightQueueJournal {
 
     /// Whether [`Self::remove_below`] would delete a file.
     pub(super) fn has_file_below(&self, position: u64) -> bool {
-        self.files.read().range(..=position).nth(1).is_some()
+        self.files_by_start_position
+            .read()
+            .range(..=position)
+            .nth(1)
+            .is_some()
     }
 
     /// Deletes the files that end at or below `position`. The last one always stays.
     pub(super) fn remove_below(&self, position: u64) -> Result<(), StoreError> {
-        let _progress = self.progress.lock();
+        let _progress = self.watermarks.lock();
         while self.has_file_below(position) {
             let first = self.start();
             fs::remove_file(self.dir.join(file_name(first))).map_err(self.error("remove"))?;
-            self.files.write().remove(&first);
+            self.files_by_start_position.write().remove(&first);
         }
         Ok(())
     }
 
     /// Deletes the directory. The next entry has the position 0.
     pub(super) fn clear(&self) -> Result<(), StoreError> {
-        let mut progress = self.progress.lock();
+        let mut progress = self.watermarks.lock();
         remove_directory(&self.dir)?;
         if self.marker().exists() {
             fs::remove_file(self.marker()).map_err(self.error("remove"))?;
         }
-        self.files.write().clear();
-        *self.tail.lock() = JournalTailBuffer::default();
-        *progress = JournalWatermarks::default();
+        self.files_by_start_position.write().clear();
+        *self.tail.lock() = LightQueueJournalTailBuffer::default();
+        *progress = LightQueueJournalWatermarks::default();
         Ok(())
     }
 }
@@ -277,14 +293,14 @@ impl LightQueueJournal {
 pub(super) fn scan(
     read: impl Fn(u64, &mut [u8]) -> io::Result<usize>,
     mut position: u64,
-    mut visit: impl FnMut(u64, JournalEntry<'_>) -> bool,
+    mut visit: impl FnMut(u64, LightQueueJournalEntry<'_>) -> bool,
 ) -> io::Result<u64> {
     const { assert!(SCAN_BYTES >= MAX_ENTRY) };
     let mut buffer = vec![0; SCAN_BYTES];
     loop {
         let (start, n) = (position, read(position, &mut buffer)?);
         while let Some((entry, length)) =
-            JournalEntry::decode(&buffer[(position - start) as usize..n])
+            LightQueueJournalEntry::decode(&buffer[(position - start) as usize..n])
         {
             if !visit(position, entry) {
                 return Ok(position);

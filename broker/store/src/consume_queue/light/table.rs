@@ -1,18 +1,18 @@
 //! Saves and loads the heads of the light queues, and shortens the journal at both ends.
 //!
-//! The file `table` has an entry for each queue, and a [`HeadTableJournalWatermarks`]. It is
-//! written page by page while messages arrive, so some heads are newer than others. Applying the
+//! The file `table` has an entry for each queue, and a [`LightQueueSnapshotJournalPositions`]. It
+//! is written page by page while messages arrive, so some heads are newer than others. Applying the
 //! journal from where it ended before the first page makes all of them right.
 
 use std::fs::{self, File};
 use std::io;
 
 use super::entry::{
-    CommitLogOrderKey, HeadTableJournalWatermarks, JournalEntry, JournalEntryPayload,
-    LightQueueHead, MAX_ENTRY, TRAILER,
+    CommitLogPointAtOrBeforeRecord, LightQueueJournalEntry, LightQueueJournalPayload,
+    LightQueueSnapshotJournalPositions, LightQueueState, MAX_ENTRY, TRAILER,
 };
 use super::journal::scan;
-use super::{LightQueueHeads, LightQueueIndex, PAGE_QUEUES, seek};
+use super::{LightQueueIndex, LightQueueStateTable, PAGE_QUEUES, seek};
 use crate::consume_queue::partition;
 use crate::error::StoreError;
 use crate::fs::disk::{read_full_at, write_all_at};
@@ -26,37 +26,38 @@ const MIN_JOURNAL_BYTES: u64 = 32 << 20;
 const BYTES_PER_QUEUE: u64 = 64;
 
 #[derive(Default)]
-pub(super) struct HeadTableSaveState {
-    saved: HeadTableJournalWatermarks,
+pub(super) struct LightQueueSnapshotProgress {
+    saved_journal_positions: LightQueueSnapshotJournalPositions,
     /// Where the journal ended at the last attempt to save.
-    last_attempt_position: u64,
+    journal_end_at_last_attempt: u64,
     /// The minimum offsets lie behind the units below this position of the journal.
-    expired_until: u64,
+    expired_until_journal_position: u64,
 }
 
 impl LightQueueIndex {
     fn scan_journal(
         &self,
         from: u64,
-        visit: impl FnMut(u64, JournalEntry<'_>) -> bool,
+        visit: impl FnMut(u64, LightQueueJournalEntry<'_>) -> bool,
     ) -> Result<u64, StoreError> {
         let read = |position, buffer: &mut [u8]| self.journal.read(position, buffer);
         scan(read, from, visit).map_err(self.journal.error("read"))
     }
 
     pub(super) fn load(&self) -> Result<(), StoreError> {
-        let mut heads = LightQueueHeads::default();
+        let mut heads = LightQueueStateTable::default();
         let saved = self.read_table(&mut heads);
         let saved = saved.map_err(self.journal.error("read"))?;
         let mut end = None;
-        let saved = saved
-            .filter(|saved| self.journal.start() <= saved.expired_until && !self.journal.is_lost());
+        let saved = saved.filter(|saved| {
+            self.journal.start() <= saved.expiry_applied_until && !self.journal.is_lost()
+        });
         if let Some(saved) = saved {
-            let valid = self.scan_journal(saved.complete_until, |position, entry| {
+            let valid = self.scan_journal(saved.fully_included_until, |position, entry| {
                 heads.apply(position, entry);
                 true
             })?;
-            end = (saved.partial_until..=self.journal.end())
+            end = (saved.partly_included_until..=self.journal.end())
                 .contains(&valid)
                 .then_some(valid);
         }
@@ -66,10 +67,10 @@ impl LightQueueIndex {
             );
             self.clear()?;
             // An index without files would pass for that of a store without light queues.
-            self.journal.append(&JournalEntry {
-                log_point: CommitLogOrderKey::default(),
+            self.journal.append(&LightQueueJournalEntry {
+                commit_log_point: CommitLogPointAtOrBeforeRecord::default(),
                 queue_name: "",
-                change: JournalEntryPayload::Progress,
+                payload: LightQueueJournalPayload::Progress,
             });
             return match self.journal.write() {
                 // An empty file says the same.
@@ -77,11 +78,11 @@ impl LightQueueIndex {
                 written => written,
             };
         };
-        *self.heads.lock() = heads;
-        *self.table.lock() = HeadTableSaveState {
-            saved,
-            last_attempt_position: saved.complete_until,
-            expired_until: saved.expired_until,
+        *self.queue_states.lock() = heads;
+        *self.snapshot_progress.lock() = LightQueueSnapshotProgress {
+            saved_journal_positions: saved,
+            journal_end_at_last_attempt: saved.fully_included_until,
+            expired_until_journal_position: saved.expiry_applied_until,
         };
         self.journal.cut(end)
     }
@@ -89,8 +90,8 @@ impl LightQueueIndex {
     /// Returns `None` if the table is damaged. A missing one is empty.
     fn read_table(
         &self,
-        heads: &mut LightQueueHeads,
-    ) -> io::Result<Option<HeadTableJournalWatermarks>> {
+        heads: &mut LightQueueStateTable,
+    ) -> io::Result<Option<LightQueueSnapshotJournalPositions>> {
         let file = match File::open(self.journal.dir.join(TABLE)) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Some(Default::default())),
             file => file?,
@@ -98,7 +99,7 @@ impl LightQueueIndex {
         let mut extent = None;
         let read = |position, buffer: &mut [u8]| read_full_at(&file, buffer, position);
         scan(read, 0, |position, entry| {
-            if let JournalEntryPayload::TableEnd(end) = entry.change {
+            if let LightQueueJournalPayload::TableEnd(end) = entry.payload {
                 extent = Some(end);
             }
             heads.apply(position, entry);
@@ -110,27 +111,31 @@ impl LightQueueIndex {
     /// Saves the table if the journal has grown enough.
     pub(crate) fn save_if_due(&self) -> Result<(), StoreError> {
         // Retention may hold the lock for seconds.
-        let Some(mut table) = self.table.try_lock() else {
+        let Some(mut table) = self.snapshot_progress.try_lock() else {
             return Ok(());
         };
         let due = MIN_JOURNAL_BYTES.max(BYTES_PER_QUEUE * self.count() as u64);
-        if self.journal.end() < table.last_attempt_position + due {
+        if self.journal.end() < table.journal_end_at_last_attempt + due {
             return Ok(());
         }
         self.save(&mut table, None)
     }
 
     /// `cut` is where the journal ends, if the caller is about to cut it there.
-    fn save(&self, table: &mut HeadTableSaveState, cut: Option<u64>) -> Result<(), StoreError> {
+    fn save(
+        &self,
+        table: &mut LightQueueSnapshotProgress,
+        cut: Option<u64>,
+    ) -> Result<(), StoreError> {
         let journal = &self.journal;
         let end = || {
-            let heads = self.heads.lock();
+            let heads = self.queue_states.lock();
             (heads.dispatched_until, cut.unwrap_or_else(|| journal.end()))
         };
         let (log_point, complete_until) = end();
-        table.last_attempt_position = complete_until;
+        table.journal_end_at_last_attempt = complete_until;
         let path = journal.dir.join(NEW_TABLE);
-        let write = || -> Result<HeadTableJournalWatermarks, StoreError> {
+        let write = || -> Result<LightQueueSnapshotJournalPositions, StoreError> {
             journal.write()?;
             let file = File::create(&path).map_err(journal.error("create"))?;
             let (mut bytes, mut length) = (Vec::new(), 0);
@@ -147,15 +152,15 @@ impl LightQueueIndex {
                     flush(&mut bytes)?;
                 }
             }
-            let extent = HeadTableJournalWatermarks {
-                complete_until,
-                partial_until: end().1,
-                expired_until: table.expired_until,
+            let extent = LightQueueSnapshotJournalPositions {
+                fully_included_until: complete_until,
+                partly_included_until: end().1,
+                expiry_applied_until: table.expired_until_journal_position,
             };
-            let last = JournalEntry {
-                log_point,
+            let last = LightQueueJournalEntry {
+                commit_log_point: log_point,
                 queue_name: "",
-                change: JournalEntryPayload::TableEnd(extent),
+                payload: LightQueueJournalPayload::TableEnd(extent),
             };
             last.encode(&mut bytes);
             flush(&mut bytes)?;
@@ -167,7 +172,7 @@ impl LightQueueIndex {
             fs::rename(&path, journal.dir.join(TABLE)).map_err(journal.error("rename"))?;
             Ok(extent)
         };
-        table.saved = write().inspect_err(|_| {
+        table.saved_journal_positions = write().inspect_err(|_| {
             // Usually the disk is full. Do not leave the incomplete file there.
             let _ = fs::remove_file(&path);
         })?;
@@ -175,13 +180,13 @@ impl LightQueueIndex {
     }
 
     fn encode_page(&self, parent: &str, cursor: usize, out: &mut Vec<u8>) -> Option<usize> {
-        let heads = self.heads.lock();
-        (heads.rows).visit_page(parent, cursor, PAGE_QUEUES, |queue_name, row| {
-            if row.head.max_offset > 0 {
-                let entry = JournalEntry {
-                    log_point: CommitLogOrderKey::default(),
+        let heads = self.queue_states.lock();
+        (heads.queues_by_name).visit_page(parent, cursor, PAGE_QUEUES, |queue_name, row| {
+            if row.state.max_offset > 0 {
+                let entry = LightQueueJournalEntry {
+                    commit_log_point: CommitLogPointAtOrBeforeRecord::default(),
                     queue_name,
-                    change: JournalEntryPayload::Head(row.head.clone(), None),
+                    payload: LightQueueJournalPayload::Head(row.state.clone(), None),
                 };
                 entry.encode(out);
             }
@@ -191,29 +196,34 @@ impl LightQueueIndex {
     /// Raises the minimum offsets after log files were deleted, and deletes the journal's files
     /// that have only such units. The work depends on the number of deleted messages alone.
     pub(crate) fn expire(&self, log_min: u64) -> Result<(), StoreError> {
-        let mut table = self.table.lock();
+        let mut table = self.snapshot_progress.lock();
         let (end, mut is_behind) = (self.journal.end(), false);
-        table.expired_until = self.scan_journal(table.expired_until, |_, entry| {
-            let position = entry.log_point.position();
-            is_behind = position >= log_min;
-            if let (JournalEntryPayload::Unit(unit), false) = (&entry.change, is_behind) {
-                self.heads.lock().update(entry.queue_name, |head| {
-                    if head.min_phy_offset <= position {
-                        head.min_offset = head
-                            .min_offset
-                            .max(unit.queue_offset + 1)
-                            .min(head.max_offset);
-                    }
-                });
-            }
-            !is_behind
-        })?;
-        if self.journal.has_file_below(table.expired_until) {
+        table.expired_until_journal_position =
+            self.scan_journal(table.expired_until_journal_position, |_, entry| {
+                let position = entry.commit_log_point.position();
+                is_behind = position >= log_min;
+                if let (LightQueueJournalPayload::Unit(unit), false) = (&entry.payload, is_behind) {
+                    self.queue_states.lock().update(entry.queue_name, |head| {
+                        if head.min_phy_offset <= position {
+                            head.min_offset = head
+                                .min_offset
+                                .max(unit.queue_offset + 1)
+                                .min(head.max_offset);
+                        }
+                    });
+                }
+                !is_behind
+            })?;
+        if self
+            .journal
+            .has_file_below(table.expired_until_journal_position)
+        {
             self.save(&mut table, None)?;
-            self.journal.remove_below(table.expired_until)?;
+            self.journal
+                .remove_below(table.expired_until_journal_position)?;
         }
-        if !is_behind && table.expired_until < end {
-            return Err(self.damaged(table.expired_until));
+        if !is_behind && table.expired_until_journal_position < end {
+            return Err(self.damaged(table.expired_until_journal_position));
         }
         Ok(())
     }
@@ -228,17 +238,17 @@ impl LightQueueIndex {
     /// Takes back what the records from `position` on have done. Nothing may be appended or pushed
     /// meanwhile.
     pub(crate) fn truncate_to(&self, position: u64, log_min: u64) -> Result<(), StoreError> {
-        let mut table = self.table.lock();
-        let order = CommitLogOrderKey::before(position);
-        if self.heads.lock().dispatched_until > order {
+        let mut table = self.snapshot_progress.lock();
+        let order = CommitLogPointAtOrBeforeRecord::before(position);
+        if self.queue_states.lock().dispatched_until > order {
             let mut end = self.journal.end();
             while let Some(start) = self.undo_last(end, order, log_min)? {
                 end = start;
             }
-            self.heads.lock().dispatched_until = order;
-            table.expired_until = table.expired_until.min(end);
-            table.last_attempt_position = table.last_attempt_position.min(end);
-            if end < table.saved.partial_until {
+            self.queue_states.lock().dispatched_until = order;
+            table.expired_until_journal_position = table.expired_until_journal_position.min(end);
+            table.journal_end_at_last_attempt = table.journal_end_at_last_attempt.min(end);
+            if end < table.saved_journal_positions.partly_included_until {
                 match self.save(&mut table, Some(end)) {
                     // Without a table, the next start may have to rebuild the index.
                     Err(error) if error.is_disk_full() => self.remove_table(&mut table)?,
@@ -257,9 +267,12 @@ impl LightQueueIndex {
         Ok(())
     }
 
-    fn remove_table(&self, table: &mut HeadTableSaveState) -> Result<(), StoreError> {
+    fn remove_table(&self, table: &mut LightQueueSnapshotProgress) -> Result<(), StoreError> {
         fs::remove_file(self.journal.dir.join(TABLE)).map_err(self.journal.error("remove"))?;
-        (table.saved, table.last_attempt_position) = (HeadTableJournalWatermarks::default(), 0);
+        (
+            table.saved_journal_positions,
+            table.journal_end_at_last_attempt,
+        ) = (LightQueueSnapshotJournalPositions::default(), 0);
         let synced = self.journal.sync_directory();
         synced.map_err(self.journal.sync_error())
     }
@@ -268,7 +281,7 @@ impl LightQueueIndex {
     fn undo_last(
         &self,
         end: u64,
-        kept: CommitLogOrderKey,
+        kept: CommitLogPointAtOrBeforeRecord,
         log_min: u64,
     ) -> Result<Option<u64>, StoreError> {
         if end <= self.journal.start() {
@@ -280,10 +293,10 @@ impl LightQueueIndex {
         read(trailer, &mut buffer[..TRAILER]).map_err(self.journal.error("read"))?;
         let start = end.saturating_sub(u64::from(u16::from_be_bytes([buffer[0], buffer[1]])));
         let n = read(start, &mut buffer).map_err(self.journal.error("read"))?;
-        let (entry, _) = JournalEntry::decode(&buffer[..n])
+        let (entry, _) = LightQueueJournalEntry::decode(&buffer[..n])
             .filter(|(_, length)| start + *length as u64 == end)
             .ok_or_else(|| self.damaged(start))?;
-        if entry.log_point <= kept {
+        if entry.commit_log_point <= kept {
             return Ok(None);
         }
         let queue = entry.queue_name;
@@ -292,24 +305,24 @@ impl LightQueueIndex {
             Err(e) if e.kind() == io::ErrorKind::InvalidData => Ok(None),
             found => found.map(Some).map_err(self.journal.error("read")),
         };
-        match entry.change {
-            JournalEntryPayload::Unit(unit) => {
-                let previous = if unit.is_first {
+        match entry.payload {
+            LightQueueJournalPayload::Unit(unit) => {
+                let previous = if unit.is_first_in_queue {
                     None
                 } else {
                     find((unit.queue_offset, &unit.links), unit.queue_offset - 1)?
                 };
-                self.heads.lock().update(queue, |head| {
+                self.queue_states.lock().update(queue, |head| {
                     (head.min_offset, head.max_offset) =
                         (head.min_offset.min(unit.queue_offset), unit.queue_offset);
                     head.set_links(unit.links);
                     if let Some((_, previous)) = previous {
-                        head.last_timestamp = previous.timestamp;
+                        head.last_store_timestamp = previous.store_timestamp;
                     }
                 });
             }
-            JournalEntryPayload::Head(_, former) => {
-                let mut former: LightQueueHead = former.unwrap_or_default();
+            LightQueueJournalPayload::Head(_, former) => {
+                let mut former: LightQueueState = former.unwrap_or_default();
                 // Retention has not seen this queue since it was replaced.
                 let links = former.all_links();
                 let is_expired = |offset| {
@@ -317,27 +330,33 @@ impl LightQueueIndex {
                     found.map(|found| found.is_none_or(|(order, _)| order.position() < log_min))
                 };
                 former.min_offset = partition(former.min_offset, former.max_offset, is_expired)?;
-                self.heads.lock().update(queue, |head| *head = former);
+                self.queue_states
+                    .lock()
+                    .update(queue, |head| *head = former);
             }
-            JournalEntryPayload::Progress | JournalEntryPayload::TableEnd(_) => {}
+            LightQueueJournalPayload::Progress | LightQueueJournalPayload::TableEnd(_) => {}
         }
         Ok(Some(start))
     }
 
     /// Removes all queues and files. Nothing may be appended or pushed meanwhile.
     pub(crate) fn clear(&self) -> Result<(), StoreError> {
-        let mut table = self.table.lock();
-        let mut heads = self.heads.lock();
+        let mut table = self.snapshot_progress.lock();
+        let mut heads = self.queue_states.lock();
         let former = std::mem::take(&mut *heads);
         // Pulls that wait keep their handles.
-        for handle in former.handles.into_iter().filter(|h| !h.is_deleted()) {
-            heads.rows.get_or_default(handle.topic()).handle = Some(handle.clone());
+        for handle in former
+            .handles_oldest_first
+            .into_iter()
+            .filter(|h| !h.is_deleted())
+        {
+            heads.queues_by_name.get_or_default(handle.topic()).handle = Some(handle.clone());
             heads.update(handle.topic(), |_| {});
-            heads.handles.push_back(handle);
+            heads.handles_oldest_first.push_back(handle);
         }
         drop(heads);
         self.sync_next_offsets();
-        *table = HeadTableSaveState::default();
+        *table = LightQueueSnapshotProgress::default();
         self.journal.clear()
     }
 }

@@ -1,7 +1,7 @@
 //! New passwords, client certificates and addresses in the Secrets of users.
 
 use operator_core::security::SecretData;
-use remoting::tls::{PemBundle, verify_mutual};
+use remoting::tls::{ClientTlsPemBundle, verify_mutual};
 
 use super::*;
 
@@ -263,7 +263,7 @@ async fn a_secret_has_addresses_the_ca_and_a_client_certificate_that_follows_the
     );
     let servers = secret(&fake, "demo-rocketmq-tls");
     assert_eq!(first["ca.crt"], servers["ca.crt"]);
-    let pem = PemBundle {
+    let pem = ClientTlsPemBundle {
         certificate: first["tls.crt"].clone(),
         key: first["tls.key"].clone(),
         ca_certificate: Some(first["ca.crt"].clone()),
