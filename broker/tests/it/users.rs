@@ -329,6 +329,13 @@ async fn a_backup_has_passwords_only_for_brokers_with_the_same_secret() {
     assert!(is_refused(&broker, "plain-text").await);
     assert!(is_refused(&broker, "").await);
     let (root, at) = admin(&broker, "root", "first");
+    let empty = start("empty", "another").await;
+    let (_, empty_at) = admin(&empty, "root", "first");
+    root.copy_missing_users(&at, &empty_at).await.unwrap();
+    let restored = broker.state.metadata.users.snapshot();
+    let replica_takes_them = empty.state.metadata.users.replace_if_newer(restored);
+    assert!(replica_takes_them);
+    empty.shutdown().await;
     root.update_user(&at, &billing("new")).await.unwrap();
     assert!(!is_refused(&broker, "new").await);
     broker.shutdown().await;

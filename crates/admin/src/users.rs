@@ -113,13 +113,15 @@ impl AdminClient {
     }
 
     /// Copies the users that a broker lacks from another one, with their permissions. Returns how
-    /// many were copied, and how many there are.
+    /// many were copied, and how many there are. Users whose password a restore could not decrypt
+    /// are left out.
     pub async fn copy_missing_users(&self, from: &str, to: &str) -> Result<(usize, usize)> {
         let (users, acls) = (self.users(from, "").await?, self.acls(from, "", "").await?);
         let there = self.users(to, "").await?;
         let is_new = |name: &str| !there.iter().any(|user| user.username == name);
         let mut copied = 0;
-        for user in users.iter().filter(|user| is_new(&user.username)) {
+        let can_sign_in = |user: &UserInfo| user.password.as_deref() != Some("");
+        for user in (users.iter()).filter(|user| is_new(&user.username) && can_sign_in(user)) {
             self.copy_user(to, user).await?;
             let subject = format!("User:{}", user.username);
             let own = |acl: &&AclInfo| acl.subject.as_ref() == Some(&subject);

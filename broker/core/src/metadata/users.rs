@@ -34,6 +34,9 @@ use crate::quota::QuotaLimiter;
 
 /// More changes than a master can make in a millisecond.
 const VERSIONS_PER_MS: i64 = 1_000;
+/// The version of a table from a backup, which lacks the passwords. It replaces the table of an
+/// empty replica, and any table with a change replaces it.
+const RESTORED_VERSION: i64 = 1;
 
 /// All users, as in the file and in the response to slaves.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -173,8 +176,7 @@ impl AclUserManager {
         let file: UsersFile = config_file::read(&path)?.unwrap_or_default();
         let mut stored = file.table;
         if file.password_location == PasswordLocation::Log {
-            // Any table of the log or of a master replaces this one.
-            stored.data_version = DataVersion::default();
+            stored.data_version.counter = RESTORED_VERSION;
             for configured in &settings.super_users {
                 let mut users = stored.users.iter_mut();
                 if let Some(user) = users.find(|user| user.username == configured.username) {
@@ -388,6 +390,18 @@ impl AclUserManager {
         self.master_since_ms.store(now_ms, Ordering::Release);
     }
 
+    /// Call this after the users of the log were applied.
+    pub(crate) fn warn_of_missing_passwords(&self) {
+        let mut users = self.all();
+        users.retain(|user| user.password.is_empty());
+        if !users.is_empty() {
+            tracing::warn!(
+                users = users.len(),
+                "restored users cannot sign in: give them new passwords, or restore again with the former innerClientAuthenticationCredentials"
+            );
+        }
+    }
+
     /// Replaces or deletes one user. Each change has a version of its own, so that two tables with
     /// the same version are equal, wherever their logs end.
     fn put(&self, name: &str, user: Option<AclUser>) -> Result<(), PutError> {
@@ -397,7 +411,8 @@ impl AclUserManager {
         let since_ms = self.master_since_ms.load(Ordering::Acquire);
         version.counter = version
             .counter
-            .max(since_ms.saturating_mul(VERSIONS_PER_MS));
+            .max(since_ms.saturating_mul(VERSIONS_PER_MS))
+            .max(RESTORED_VERSION + 1);
         self.changes_pending_state_log
             .push(MetadataChange::Users(AclUserTableChanges {
                 version: *version,

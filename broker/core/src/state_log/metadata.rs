@@ -138,14 +138,6 @@ impl StateLogMetadataManagers {
         let Some(changes) = opened.or_else(|| open(&self.alternate_user_cipher)) else {
             if !std::mem::replace(&mut logged.has_unreadable_rows, true) {
                 tracing::info!("the users in the log were encrypted with other credentials");
-                let mut users = self.users.all();
-                users.retain(|user| user.password.is_empty());
-                if !users.is_empty() {
-                    tracing::warn!(
-                        users = users.len(),
-                        "restored users cannot sign in: give them new passwords, or restore again with the former innerClientAuthenticationCredentials"
-                    );
-                }
             }
             return;
         };

@@ -317,6 +317,7 @@ impl StateLog {
             inner.needs_snapshot |= !has_users && inner.snapshot_phy_range.is_some();
             inner.metadata_end_phy_offset = Some(0);
             metadata.users.begin_term(self.clock.now_ms());
+            metadata.users.warn_of_missing_passwords();
             metadata.changes_pending_state_log.set_role(true);
         }
         if let Some(locks) = self.locks.get() {
