@@ -221,11 +221,11 @@ impl Authorizer {
     pub(crate) fn authenticate(
         &self,
         request: i32,
-        caller: UnauthenticatedCaller<'_>,
+        caller: ClaimedCallerIdentity<'_>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
         previous: Option<&Principal>,
     ) -> Result<Principal, RequestError> {
-        let UnauthenticatedCaller {
+        let ClaimedCallerIdentity {
             protocol,
             address,
             user,
@@ -288,7 +288,7 @@ impl Authorizer {
     #[cold]
     fn refuse(
         &self,
-        caller: UnauthenticatedCaller<'_>,
+        caller: ClaimedCallerIdentity<'_>,
         request: i32,
         named: &str,
         denied: AclAccessDenied,
@@ -335,7 +335,7 @@ pub(crate) enum ClientProtocol {
 
 /// Who a request says that it comes from.
 #[derive(Clone, Copy)]
-pub(crate) struct UnauthenticatedCaller<'a> {
+pub(crate) struct ClaimedCallerIdentity<'a> {
     pub(crate) protocol: ClientProtocol,
     pub(crate) address: SocketAddr,
     pub(crate) user: Option<&'a str>,
@@ -530,7 +530,7 @@ impl Principal {
         named: &str,
         denied: AclAccessDenied,
     ) -> RequestError {
-        let caller = UnauthenticatedCaller {
+        let caller = ClaimedCallerIdentity {
             protocol: identity.protocol,
             address: self.address,
             user: self.user(),

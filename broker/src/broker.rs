@@ -678,7 +678,7 @@ pub(crate) fn build(
 ) -> Result<
     (
         Arc<BrokerState>,
-        broker_core::node::registrar::NamesrvRegistrarCommandReceiver,
+        broker_core::node::registrar::NamesrvRegistrationWorkerInputs,
     ),
     BrokerStartError,
 > {

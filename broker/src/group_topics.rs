@@ -13,7 +13,7 @@ use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use crate::pop::lite_lag::bound_parent;
 
 /// What is known about the topics of one group at one moment.
-pub(crate) struct ConsumedTopicsSnapshot<'a> {
+pub(crate) struct ConsumerGroupTopicsSnapshot<'a> {
     broker: &'a BrokerState,
     group: &'a str,
     /// The topics that its members subscribe to, or read without a subscription.
@@ -24,7 +24,7 @@ pub(crate) struct ConsumedTopicsSnapshot<'a> {
     lite_parent_topic: Option<String>,
 }
 
-impl<'a> ConsumedTopicsSnapshot<'a> {
+impl<'a> ConsumerGroupTopicsSnapshot<'a> {
     pub(crate) fn of(broker: &'a BrokerState, group: &'a str) -> Self {
         let members = broker.clients.consumers.group(group);
         let mut consumed_topics = broker.metadata.offsets.active_topics(group);
@@ -88,7 +88,7 @@ pub(crate) fn groups_of_topic(broker: &BrokerState, topic: &str) -> BTreeSet<Str
     online.retain(|group, members| {
         members.topics_of_members().contains(topic)
             || members.has_member_without_subscription()
-                && ConsumedTopicsSnapshot::of(broker, group)
+                && ConsumerGroupTopicsSnapshot::of(broker, group)
                     .all()
                     .contains(topic)
     });

@@ -30,9 +30,9 @@ use broker_core::leadership::Leadership;
 use broker_core::metadata::topic::{Topic, perm};
 use broker_core::node::registrar;
 use broker_core::node::registrar::{
-    NamesrvRegistrar, NamesrvRegistrarCommand, NamesrvRegistrarCommandReceiver,
+    NamesrvRegistrar, NamesrvRegistrarCommand, NamesrvRegistrationWorkerInputs,
 };
-use broker_core::node::role::{MasterAddress, ReplicaRole, ReplicaRoleState};
+use broker_core::node::role::{MasterAddress, ReplicaRole, ReplicaRoleAndMasterInfo};
 use config::broker::GRPC_PORT_FIELD;
 use protocol::body::{
     ClusterInfo, DataVersion, KVTable, RegisterBrokerBody, TopicConfig,
@@ -97,7 +97,7 @@ fn on_min_broker_id_change(
 
 /// Starts the thread. [`NamesrvRegistrar::stop`] ends it, and so does the end of the broker.
 pub fn start(
-    pending: NamesrvRegistrarCommandReceiver,
+    pending: NamesrvRegistrationWorkerInputs,
     broker: &Arc<BrokerState>,
 ) -> std::io::Result<runtime::thread::JoinHandle> {
     let runtime = runtime::task::current_thread_runtime()?;
@@ -491,7 +491,7 @@ impl NamesrvRegistrationWorker {
     }
 
     /// Whether a registration in this role could leave a route without a master.
-    fn is_former_master(&self, role: &ReplicaRoleState) -> bool {
+    fn is_former_master(&self, role: &ReplicaRoleAndMasterInfo) -> bool {
         self.was_master && role.role != ReplicaRole::Master
     }
 
@@ -770,9 +770,9 @@ impl NamesrvRegistrationWorker {
             .settings
             .dledger
             .as_ref()
-            .map(|group| ReplicaRoleState {
+            .map(|group| ReplicaRoleAndMasterInfo {
                 broker_id: i64::try_from(group.self_id).unwrap_or(i64::MAX),
-                ..ReplicaRoleState::clone(&broker.node.role.current())
+                ..ReplicaRoleAndMasterInfo::clone(&broker.node.role.current())
             });
         let as_itself = own.map(|role| {
             NamesrvRegistrationRequest::new(
@@ -848,7 +848,7 @@ impl NamesrvRegistrationWorker {
 /// When this value changes, the broker registers again: its id, and the term of a master. A leader
 /// that was elected again may have lost its registration to another member in between, without
 /// noticing it.
-fn identity_of(role: &ReplicaRoleState) -> (i64, u64) {
+fn identity_of(role: &ReplicaRoleAndMasterInfo) -> (i64, u64) {
     match role.role {
         ReplicaRole::Master => (role.broker_id, role.term),
         ReplicaRole::Slave | ReplicaRole::Undecided => (role.broker_id, 0),
@@ -917,7 +917,7 @@ struct NamesrvRegistrationRequest {
 impl NamesrvRegistrationRequest {
     fn new(
         broker: &BrokerState,
-        role: &ReplicaRoleState,
+        role: &ReplicaRoleAndMasterInfo,
         scope: RegistrationTopicSelection<'_>,
         last_topic_change: u64,
     ) -> Self {
@@ -1331,7 +1331,7 @@ mod tests {
 
     #[test]
     fn a_master_that_was_elected_again_registers_again_and_a_slave_does_not() {
-        let role = |role: ReplicaRole, broker_id: i64, term: u64| ReplicaRoleState {
+        let role = |role: ReplicaRole, broker_id: i64, term: u64| ReplicaRoleAndMasterInfo {
             role,
             broker_id,
             master: MasterAddress::default(),

@@ -18,7 +18,7 @@ pub(crate) type ExternalBrokerAddressMapper = Box<dyn Fn(&str) -> Option<String>
 
 /// Whom a port of the name server is for.
 #[derive(Clone)]
-pub(crate) enum ListenerNetworkExposure {
+pub(crate) enum NamesrvListenerAudience {
     /// Brokers, and clients that reach their registered addresses.
     Internal,
     /// Clients that are told the addresses in `EXTERNAL_ADDRESSES`, and change nothing.

@@ -25,8 +25,8 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use crate::controller::{ControllerRequestProcessor, is_admin_request};
-use crate::external::{self, ExternalBrokerAddressMapper, ListenerNetworkExposure};
-use crate::route_info::{BrokerRegistration, BrokerUnregistration, TopicNameRange};
+use crate::external::{self, ExternalBrokerAddressMapper, NamesrvListenerAudience};
+use crate::route_info::{BrokerRegistration, BrokerUnregistration, RegistrationTopicNameRange};
 use crate::state::NamesrvState;
 
 const ZONE_NAME: &str = "__ZONE_NAME";
@@ -45,7 +45,7 @@ pub(crate) struct NamesrvRequestProcessor {
     /// One permit for each byte of the requests that wait to write a file.
     pub(crate) pending_file_write_byte_permits: Arc<Semaphore>,
     pub(crate) state: Arc<NamesrvState>,
-    pub(crate) listener_exposure: ListenerNetworkExposure,
+    pub(crate) listener_exposure: NamesrvListenerAudience,
     pub(crate) controller: Option<Arc<ControllerRequestProcessor>>,
 }
 
@@ -265,19 +265,19 @@ impl NamesrvRequestProcessor {
     }
 
     fn is_external(&self) -> bool {
-        matches!(self.listener_exposure, ListenerNetworkExposure::External)
+        matches!(self.listener_exposure, NamesrvListenerAudience::External)
     }
 
     /// `None` if this client is told the registered addresses.
     fn address_mapping(&self, connection: &Connection) -> Option<ExternalBrokerAddressMapper> {
         match &self.listener_exposure {
-            ListenerNetworkExposure::Internal => None,
-            ListenerNetworkExposure::External => {
+            NamesrvListenerAudience::Internal => None,
+            NamesrvListenerAudience::External => {
                 let kv = self.state.kv.read();
                 let table = kv.list(EXTERNAL_ADDRESSES).cloned().unwrap_or_default();
                 Some(Box::new(move |address: &str| table.get(address).cloned()))
             }
-            ListenerNetworkExposure::Published(published) => {
+            NamesrvListenerAudience::Published(published) => {
                 let address = published(connection.peer().ip())?;
                 Some(Box::new(move |_: &str| Some(address.clone())))
             }
@@ -334,11 +334,11 @@ impl NamesrvRequestProcessor {
             heartbeat_timeout_ms: number(command, "heartbeatTimeoutMillis")?,
             data_version: tables.data_version,
             topics: tables.topic_config_table,
-            covered_topic_name_range: Some(TopicNameRange {
+            covered_topic_name_range: Some(RegistrationTopicNameRange {
                 after: text(command, TABLE_AFTER).map(str::to_owned),
                 up_to: text(command, TABLE_UP_TO).map(str::to_owned),
             })
-            .filter(|part| *part != TopicNameRange::default()),
+            .filter(|part| *part != RegistrationTopicNameRange::default()),
             static_topic_mappings: tables.topic_queue_mapping_info_map.unwrap_or_default(),
             filter_servers: body.filter_server_list,
             connection: connection.id(),
@@ -713,7 +713,7 @@ mod tests {
         let processor = NamesrvRequestProcessor {
             pending_file_write_byte_permits: Arc::new(Semaphore::new(MIN_REQUEST_WEIGHT)),
             state,
-            listener_exposure: ListenerNetworkExposure::Internal,
+            listener_exposure: NamesrvListenerAudience::Internal,
             controller: None,
         };
         let address = "127.0.0.1:1".parse().unwrap();

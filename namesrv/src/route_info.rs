@@ -84,7 +84,7 @@ pub struct BrokerRegistration {
     pub topics: BTreeMap<String, TopicConfig>,
     /// Set when the broker's table comes in several registrations, as our brokers send a large
     /// table.
-    pub covered_topic_name_range: Option<TopicNameRange>,
+    pub covered_topic_name_range: Option<RegistrationTopicNameRange>,
     /// Static topics (5.x): topic → mapping of this broker, stored without a change.
     pub static_topic_mappings: BTreeMap<String, TopicQueueMappingInfo>,
     pub filter_servers: Vec<String>,
@@ -93,7 +93,7 @@ pub struct BrokerRegistration {
 
 /// The range of names in which a registration contains every topic of its broker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TopicNameRange {
+pub struct RegistrationTopicNameRange {
     /// The range begins after this name; without a value it begins at the first topic.
     pub after: Option<String>,
     /// The range ends with this name; without a value it ends at the last topic.

@@ -21,7 +21,7 @@ use crate::controller::{
     ControllerRequestProcessor, ControllerServer, ControllerSettings, ControllerStartError,
     InvalidControllerConfigKey,
 };
-use crate::external::{BrokerAddressByClientIpFn, ListenerNetworkExposure};
+use crate::external::{BrokerAddressByClientIpFn, NamesrvListenerAudience};
 use crate::kv_config::{self, KvConfigManager};
 use crate::processor::{MAX_PENDING_WRITE_BYTES, NamesrvRequestProcessor};
 use crate::state::NamesrvState;
@@ -52,7 +52,7 @@ pub enum NamesrvStartError {
 pub struct NameServer {
     address: SocketAddr,
     health: Arc<NamesrvHealthCheck>,
-    http: Option<http::HealthProbeServer>,
+    http: Option<http::HealthAndMetricsHttpServer>,
     controller: Option<(SocketAddr, ControllerServer)>,
     shutdown: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
@@ -93,7 +93,7 @@ impl NameServer {
     /// Starts a name server; it listens when this returns. Port 0 takes a free port, see
     /// [`NameServer::address`].
     pub async fn start(config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
-        Self::start_as(config, true, ListenerNetworkExposure::External)
+        Self::start_as(config, true, NamesrvListenerAudience::External)
     }
 
     /// Starts the name server of a single broker behind a port mapping. `externalListenPort` then
@@ -102,7 +102,7 @@ impl NameServer {
         config: NamesrvConfig,
         published: BrokerAddressByClientIpFn,
     ) -> Result<Self, NamesrvStartError> {
-        Self::start_as(config, true, ListenerNetworkExposure::Published(published))
+        Self::start_as(config, true, NamesrvListenerAudience::Published(published))
     }
 
     /// Starts only the controller, like upstream's `mqcontroller`. [`NameServer::address`] is that
@@ -110,13 +110,13 @@ impl NameServer {
     pub async fn start_controller(mut config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
         config.enable_controller_in_namesrv = true;
         config.external_listen_port = 0;
-        Self::start_as(config, false, ListenerNetworkExposure::External)
+        Self::start_as(config, false, NamesrvListenerAudience::External)
     }
 
     fn start_as(
         config: NamesrvConfig,
         serves_routes: bool,
-        second_port: ListenerNetworkExposure,
+        second_port: NamesrvListenerAudience,
     ) -> Result<Self, NamesrvStartError> {
         let ip: IpAddr = config
             .bind_address
@@ -184,7 +184,7 @@ impl NameServer {
             }
         };
         let in_hand = Arc::new(Semaphore::new(MAX_PENDING_WRITE_BYTES));
-        let accept = |listener: TcpListener, audience: ListenerNetworkExposure| {
+        let accept = |listener: TcpListener, audience: NamesrvListenerAudience| {
             let processor = Arc::new(NamesrvRequestProcessor {
                 pending_file_write_byte_permits: in_hand.clone(),
                 state: state.clone(),
@@ -202,7 +202,7 @@ impl NameServer {
             .or(controller.as_ref().map(|c| c.0))
             .unwrap_or(address);
         let mut tasks = Vec::from_iter(
-            listener.map(|listener| accept(listener, ListenerNetworkExposure::Internal)),
+            listener.map(|listener| accept(listener, NamesrvListenerAudience::Internal)),
         );
         tasks.extend(external.map(|listener| accept(listener, second_port)));
         tasks.push(runtime::task::spawn(
@@ -232,7 +232,9 @@ impl NameServer {
 
     /// Address of `/livez`, `/readyz` and `/metrics`; `None` if they are off.
     pub fn http_address(&self) -> Option<SocketAddr> {
-        self.http.as_ref().map(http::HealthProbeServer::address)
+        self.http
+            .as_ref()
+            .map(http::HealthAndMetricsHttpServer::address)
     }
 
     /// The response of `/metrics`.

@@ -121,7 +121,7 @@ fn number(value: &Value) -> i64 {
 
 /// Who chooses the master of a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum MasterElectionMode {
+enum MasterElectionBackend {
     #[default]
     None,
     DLedger,
@@ -144,7 +144,7 @@ struct LegacyClusterToConvert<'a> {
     name: String,
     broker_group_count: i64,
     slaves_per_broker_group: i64,
-    election: MasterElectionMode,
+    election: MasterElectionBackend,
     /// The old operator says SYNC or ASYNC, and otherwise the files do.
     is_sync_replication: Option<bool>,
     /// Text of broker.conf.
@@ -173,7 +173,7 @@ impl LegacyClusterToConvert<'_> {
         }
         let mut failover = None;
         let (mode, replicas) = match (self.election, self.slaves_per_broker_group) {
-            (MasterElectionMode::Controller, slaves) => {
+            (MasterElectionBackend::Controller, slaves) => {
                 let (mode, settings) = self.failover(&mut config, waits == Some(true));
                 failover = Some(settings);
                 if slaves == 0 {
@@ -182,7 +182,7 @@ impl LegacyClusterToConvert<'_> {
                 }
                 (mode, slaves.max(1) + 1)
             }
-            (MasterElectionMode::DLedger, slaves) => {
+            (MasterElectionBackend::DLedger, slaves) => {
                 // A majority needs an odd number of members.
                 let members = ((slaves + 1) | 1).clamp(3, 9);
                 if members != slaves + 1 {
@@ -193,10 +193,14 @@ impl LegacyClusterToConvert<'_> {
                 }
                 ("dledger", members)
             }
-            (MasterElectionMode::None, 0) if self.broker_group_count == 1 => ("single-master", 1),
-            (MasterElectionMode::None, 0) => ("multi-master", 1),
-            (MasterElectionMode::None, slaves) if waits == Some(true) => ("2m-2s-sync", slaves + 1),
-            (MasterElectionMode::None, slaves) => ("2m-2s-async", slaves + 1),
+            (MasterElectionBackend::None, 0) if self.broker_group_count == 1 => {
+                ("single-master", 1)
+            }
+            (MasterElectionBackend::None, 0) => ("multi-master", 1),
+            (MasterElectionBackend::None, slaves) if waits == Some(true) => {
+                ("2m-2s-sync", slaves + 1)
+            }
+            (MasterElectionBackend::None, slaves) => ("2m-2s-async", slaves + 1),
         };
         let broker = json!({"groups": self.broker_group_count, "replicasPerGroup": replicas, "config": config});
         let mut spec = Map::new();
@@ -235,7 +239,7 @@ impl LegacyClusterToConvert<'_> {
 
     fn converted(self, mut spec: Map<String, Value>) -> ConvertedRocketClusterManifest {
         let mut warnings = self.warnings;
-        if self.election == MasterElectionMode::Controller {
+        if self.election == MasterElectionBackend::Controller {
             let before = spec.get("nameServer").map_or(0, |n| number(&n["replicas"]));
             let replicas = if before >= 5 { 5 } else { 3 };
             if before != 0 && before != replicas {
@@ -352,8 +356,8 @@ fn convert_broker(
         broker_group_count: number(&spec["size"]).max(1),
         slaves_per_broker_group: number(&spec["replicaPerGroup"]),
         election: match spec["clusterMode"].as_str() {
-            Some("CONTROLLER") => MasterElectionMode::Controller,
-            _ => MasterElectionMode::None,
+            Some("CONTROLLER") => MasterElectionBackend::Controller,
+            _ => MasterElectionBackend::None,
         },
         is_sync_replication: spec["replicationMode"].as_str().map(|mode| mode == "SYNC"),
         ..LegacyClusterToConvert::default()
@@ -438,15 +442,15 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedRocketClusterMani
                 .map(|value| value.trim().to_owned())
         };
         for (key, election) in [
-            ("enableDLegerCommitLog", MasterElectionMode::DLedger),
-            ("enableControllerMode", MasterElectionMode::Controller),
+            ("enableDLegerCommitLog", MasterElectionBackend::DLedger),
+            ("enableControllerMode", MasterElectionBackend::Controller),
         ] {
             if value(key).as_deref() == Some("true") {
                 old.election = election;
             }
         }
         // With elections the configured role means nothing.
-        if old.election == MasterElectionMode::None
+        if old.election == MasterElectionBackend::None
             && value("brokerRole").as_deref() == Some("SLAVE")
         {
             old.slaves_per_broker_group += replicas;
@@ -460,7 +464,7 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedRocketClusterMani
             old.broker_confs = files;
         }
     }
-    if old.election != MasterElectionMode::None {
+    if old.election != MasterElectionBackend::None {
         // The members of a group are in one StatefulSet or in several, and have the same name.
         let groups = i64::try_from(names.len()).unwrap_or(1).max(1);
         (old.broker_group_count, old.slaves_per_broker_group) = (

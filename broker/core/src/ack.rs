@@ -320,13 +320,13 @@ impl SendResponseEncoder {
 
 /// How far the log was when an epoch ended.
 #[derive(Debug)]
-struct AckEpochEndWatermarks {
+struct CommitLogWatermarksAtEpochEnd {
     epoch: u64,
     watermarks: CommitLogWatermarks,
     replicated_offset: u64,
 }
 
-impl AckEpochEndWatermarks {
+impl CommitLogWatermarksAtEpochEnd {
     /// Whether the records of this response were committed, and as durable as their level needs.
     /// The end 0 stands for a request without records, whose decision may be outdated.
     fn has_committed(&self, level: SendAckLevel, answer: &SendAck) -> bool {
@@ -351,7 +351,7 @@ pub struct PendingSendAckTable {
     in_flight_bytes: AtomicI64,
     ack_epoch: AtomicU64,
     /// The last epoch, until this broker is master again. Locked while `epoch` changes.
-    last_ack_epoch_watermarks: Mutex<Option<AckEpochEndWatermarks>>,
+    last_ack_epoch_watermarks: Mutex<Option<CommitLogWatermarksAtEpochEnd>>,
     encoder: ArcSwap<SendResponseEncoder>,
     metrics: Arc<BrokerMetrics>,
 }
@@ -507,7 +507,7 @@ impl PendingSendAckTable {
     /// the same responses. Call this before other messages can take their place in the log.
     pub fn begin_epoch(&self, watermarks: CommitLogWatermarks, replicated_offset: u64) {
         let mut ended = self.last_ack_epoch_watermarks.lock();
-        *ended = Some(AckEpochEndWatermarks {
+        *ended = Some(CommitLogWatermarksAtEpochEnd {
             epoch: self.ack_epoch.fetch_add(1, Ordering::AcqRel),
             watermarks,
             replicated_offset,

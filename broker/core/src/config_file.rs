@@ -175,12 +175,12 @@ struct SharedConfigWriterState {
 }
 
 /// The content of a file, or a function that returns it.
-enum ConfigFileContent {
+enum EagerOrLazyConfigFileContent {
     Ready(String),
     Later(Box<dyn FnOnce() -> String + Send>),
 }
 
-impl std::fmt::Debug for ConfigFileContent {
+impl std::fmt::Debug for EagerOrLazyConfigFileContent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Text")
     }
@@ -188,7 +188,7 @@ impl std::fmt::Debug for ConfigFileContent {
 
 #[derive(Debug, Default)]
 struct ConfigWriterState {
-    pending: BTreeMap<PathBuf, ConfigFileContent>,
+    pending: BTreeMap<PathBuf, EagerOrLazyConfigFileContent>,
     /// The files whose last write has failed.
     error_log_throttles: BTreeMap<PathBuf, LogThrottle>,
     /// When each file of [`ConfigFileWriter::save_later`] may be written again.
@@ -242,16 +242,16 @@ impl ConfigFileWriter {
     /// Requests that `path` is replaced by `text`. Call this under the lock of the encoded table,
     /// because the last call wins.
     pub fn save(&self, path: PathBuf, text: String) {
-        self.put(path, ConfigFileContent::Ready(text));
+        self.put(path, EagerOrLazyConfigFileContent::Ready(text));
     }
 
     /// The same, but the text is made on the saver's thread, and only if there is no newer request.
     /// After a write, the next one waits for a time that grows with the file, or for a flush.
     pub fn save_later(&self, path: PathBuf, text: impl FnOnce() -> String + Send + 'static) {
-        self.put(path, ConfigFileContent::Later(Box::new(text)));
+        self.put(path, EagerOrLazyConfigFileContent::Later(Box::new(text)));
     }
 
-    fn put(&self, path: PathBuf, text: ConfigFileContent) {
+    fn put(&self, path: PathBuf, text: EagerOrLazyConfigFileContent) {
         let mut state = self.shared.state.lock();
         state.pending.insert(path, text);
         state.has_write_failed = false;
@@ -331,11 +331,11 @@ impl SharedConfigWriterState {
             return false;
         };
         state.is_writing = true;
-        let is_paced = matches!(text, ConfigFileContent::Later(_));
+        let is_paced = matches!(text, EagerOrLazyConfigFileContent::Later(_));
         let (text, result) = MutexGuard::unlocked(state, || {
             let text = match text {
-                ConfigFileContent::Ready(text) => text,
-                ConfigFileContent::Later(make) => make(),
+                EagerOrLazyConfigFileContent::Ready(text) => text,
+                EagerOrLazyConfigFileContent::Later(make) => make(),
             };
             let result = write(&path, &text);
             (text, result)
@@ -357,7 +357,7 @@ impl SharedConfigWriterState {
             state
                 .pending
                 .entry(path)
-                .or_insert(ConfigFileContent::Ready(text));
+                .or_insert(EagerOrLazyConfigFileContent::Ready(text));
             state.has_write_failed = true;
         } else if state.error_log_throttles.remove(&path).is_some() {
             tracing::info!("{} is written again", path.display());

@@ -4,7 +4,7 @@
 use crate::pop::handle::ReceiptHandle;
 use crate::pop::queue::QueuePopLeases;
 use crate::pop::record;
-use crate::pop::record::{PopLeaseRecordEntry, PopLeaseRecordWriter};
+use crate::pop::record::{PopLeaseRecordEncoder, PopLeaseRecordEntry};
 
 /// A text that is a receipt handle is written in the same form again.
 pub fn receipt_handle(bytes: &[u8]) {
@@ -20,7 +20,7 @@ pub fn receipt_handle(bytes: &[u8]) {
 pub fn leases(bytes: &[u8]) {
     let (mut queue, mut writer, mut entries) = (
         QueuePopLeases::default(),
-        PopLeaseRecordWriter::default(),
+        PopLeaseRecordEncoder::default(),
         Vec::new(),
     );
     let whole = record::read(bytes, |entry| {

@@ -8,7 +8,7 @@
 use protocol::constants::MASTER_ID;
 use store::{TIMER_TOPIC, TimerDeliveryProgress};
 
-use crate::node::role::{MasterAddress, ReplicaRole, ReplicaRoleState};
+use crate::node::role::{MasterAddress, ReplicaRole, ReplicaRoleAndMasterInfo};
 use crate::state::BrokerState;
 
 /// Changes the role of one broker. Only [`Self::prepare`] may block.
@@ -66,7 +66,7 @@ impl<'a> Leadership<'a> {
         debug_assert_eq!(term != 0, self.0.node.elects_master());
         self.0.metadata_sync.set_filling(false);
         self.0.node.role.update(|role| {
-            *role = ReplicaRoleState {
+            *role = ReplicaRoleAndMasterInfo {
                 role: ReplicaRole::Master,
                 broker_id: MASTER_ID,
                 master: MasterAddress::default(),
@@ -94,7 +94,9 @@ impl<'a> Leadership<'a> {
     pub fn step_down(self, next: RoleAfterStepDown, committed: u64) {
         match next {
             RoleAfterStepDown::Slave(broker_id) => self.begin_handover(broker_id),
-            RoleAfterStepDown::Undecided => self.0.node.role.update(ReplicaRoleState::withdraw),
+            RoleAfterStepDown::Undecided => {
+                self.0.node.role.update(ReplicaRoleAndMasterInfo::withdraw)
+            }
         }
         debug_assert!(!self.0.node.is_master());
         self.0.mark_unknown_behind(committed);
@@ -131,7 +133,7 @@ impl<'a> Leadership<'a> {
         });
     }
 
-    fn update_non_master(self, change: impl FnOnce(&mut ReplicaRoleState)) {
+    fn update_non_master(self, change: impl FnOnce(&mut ReplicaRoleAndMasterInfo)) {
         self.0.node.role.update(|role| {
             debug_assert_ne!(role.role, ReplicaRole::Master, "a master steps down first");
             change(role);

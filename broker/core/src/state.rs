@@ -37,7 +37,7 @@ use crate::node::store_config::store_config;
 use crate::node::{BrokerLifecyclePhase, BrokerNode};
 use crate::pop::PopLeaseTable;
 use crate::replication::acting_state::ActingMasterState;
-use crate::replication::election::{ControllerModeReplicaState, is_synchronous, required_replicas};
+use crate::replication::election::{FailoverAndHeartbeatState, is_synchronous, required_replicas};
 use crate::replication::ha_client::SharedHaClientStatus;
 use crate::replication::metadata_sync::MetadataSyncState;
 use crate::replication::replicas::SlaveReplicaSet;
@@ -161,7 +161,7 @@ pub struct BrokerState {
     /// On a master: how much of the log each slave has.
     pub replicas: SlaveReplicaSet,
     /// In controller mode: this broker as a member of its group.
-    pub controller_mode_state: OnceLock<Arc<ControllerModeReplicaState>>,
+    pub controller_mode_state: OnceLock<Arc<FailoverAndHeartbeatState>>,
     /// On a slave: the connection to its master.
     pub ha_client: SharedHaClientStatus,
     /// On a slave: the state of its copies of the master's metadata.
@@ -178,7 +178,7 @@ pub struct BrokerState {
     /// Threads and memory for requests that are not served on their connection's task.
     pub pools: SlowRequestResourcePools,
     /// Threads that block until the log is written.
-    write_waiters: CommitLogWriteWaiters,
+    write_waiters: CommitLogWritePositionCondvar,
 }
 
 /// Topics, groups, offsets and users.
@@ -306,13 +306,13 @@ impl BlockingPool {
 }
 
 #[derive(Default)]
-struct CommitLogWriteWaiters {
+struct CommitLogWritePositionCondvar {
     waiter_count: AtomicUsize,
     lock: Mutex<()>,
     write_position_advanced: Condvar,
 }
 
-impl CommitLogWriteWaiters {
+impl CommitLogWritePositionCondvar {
     fn wake(&self) {
         let _guard = self.lock.lock();
         self.write_position_advanced.notify_all();
@@ -366,7 +366,7 @@ impl BrokerState {
             acting_master: ActingMasterState::default(),
             other_masters_client: master_client,
             pools: SlowRequestResourcePools::new(),
-            write_waiters: CommitLogWriteWaiters::default(),
+            write_waiters: CommitLogWritePositionCondvar::default(),
         }
     }
 

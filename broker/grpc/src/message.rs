@@ -462,7 +462,7 @@ pub struct EndTransactionResponse {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct TelemetryCommandNonce {
+pub struct NonceOnlyTelemetryCommand {
     #[prost(string, tag = "1")]
     pub nonce: String,
 }
@@ -482,9 +482,9 @@ pub struct TelemetryCommand {
     #[prost(message, optional, tag = "2")]
     pub settings: Option<Settings>,
     #[prost(message, optional, tag = "3")]
-    pub thread_stack_trace: Option<TelemetryCommandNonce>,
+    pub thread_stack_trace: Option<NonceOnlyTelemetryCommand>,
     #[prost(message, optional, tag = "4")]
-    pub verify_message_result: Option<TelemetryCommandNonce>,
+    pub verify_message_result: Option<NonceOnlyTelemetryCommand>,
     #[prost(message, optional, tag = "5")]
     pub recover_orphaned_transaction_command: Option<RecoverOrphanedTransactionCommand>,
     #[prost(message, optional, tag = "9")]

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::node::BrokerLifecyclePhase;
-use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
+use broker_core::node::role::{ReplicaRole, ReplicaRoleAndMasterInfo};
 use futures::FutureExt as _;
 use protocol::body::{HeartbeatData, ProducerData, TopicRouteData};
 use protocol::{RemotingCommand, request_code, response_code};
@@ -367,7 +367,7 @@ fn check_running(broker: &BrokerState, now: Instant) -> Result<(), RequestError>
     Ok(())
 }
 
-fn master_address(role: &ReplicaRoleState) -> Option<&str> {
+fn master_address(role: &ReplicaRoleAndMasterInfo) -> Option<&str> {
     let address = role.master.address.as_deref();
     address.filter(|_| role.role != ReplicaRole::Master)
 }
@@ -546,7 +546,7 @@ impl MasterForwardingConnection {
     async fn outdated(&self, broker: &BrokerState) {
         let mut roles = broker.node.role.subscribe();
         // A link to another broker group has the term 0.
-        let is_other = |role: &Arc<ReplicaRoleState>| {
+        let is_other = |role: &Arc<ReplicaRoleAndMasterInfo>| {
             self.master_term != 0 && master_address(role) != Some(&self.address)
         };
         tokio::select! {

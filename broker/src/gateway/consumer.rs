@@ -7,7 +7,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{MAX_BATCH, PopBatchId};
-use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::record::PopLeaseRecordEncoder;
 use grpc::code;
 use grpc::message::*;
 use protocol::header::{
@@ -308,7 +308,7 @@ impl GrpcGateway {
         let broker = &self.broker;
         pop_request::on_master(broker)?;
         leases::loaded(broker).await;
-        let (mut writer, now) = (PopLeaseRecordWriter::default(), broker.node.clock.now_ms());
+        let (mut writer, now) = (PopLeaseRecordEncoder::default(), broker.node.clock.now_ms());
         let mut outcomes = Vec::with_capacity(handles.len());
         let mut note = |outcome| {
             let handle = &handles[outcomes.len()];
@@ -404,7 +404,7 @@ impl GrpcGateway {
         } else {
             pop_request::on_master(broker)?;
             leases::loaded(broker).await;
-            let (message, mut writer) = ((&handle).into(), PopLeaseRecordWriter::default());
+            let (message, mut writer) = ((&handle).into(), PopLeaseRecordEncoder::default());
             let time = InvisibleTimeChange {
                 duration_ms: invisible_ms,
                 keeps_reconsume_times: request.suspend.unwrap_or(false),
@@ -467,7 +467,7 @@ impl GrpcGateway {
                 unit_mode: false,
             })?;
             send_back(broker, &request)?;
-            let mut writer = PopLeaseRecordWriter::default();
+            let mut writer = PopLeaseRecordEncoder::default();
             leases::acknowledge_all(
                 broker,
                 &subject,
@@ -509,7 +509,7 @@ impl GrpcGateway {
         }
     }
 
-    async fn store_leases(&self, writer: &mut PopLeaseRecordWriter) -> Result<(), RequestError> {
+    async fn store_leases(&self, writer: &mut PopLeaseRecordEncoder) -> Result<(), RequestError> {
         let target = leases::store_for_response(&self.broker, writer)?;
         group_commit::write(&self.broker).await;
         target.wait(&self.broker, 0, Instant::now()).await

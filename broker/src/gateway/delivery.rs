@@ -37,7 +37,7 @@ pub(super) struct ReceiveMessageStream {
     records: Bytes,
     _memory: Option<MemoryReservation>,
     /// For each queue that is left, the last one first.
-    batches: Vec<PoppedBatchToDeliver>,
+    batches: Vec<PoppedQueueDeliveryCursor>,
     remaining_messages: usize,
     has_sent_status: bool,
     /// The messages were popped from lite topics, so they have their offsets there.
@@ -47,7 +47,7 @@ pub(super) struct ReceiveMessageStream {
     response: ReceiveMessageResponse,
 }
 
-struct PoppedBatchToDeliver {
+struct PoppedQueueDeliveryCursor {
     /// Place of the records that are left.
     record_byte_range: std::ops::Range<usize>,
     /// Their receipt handles without the offset.
@@ -63,7 +63,7 @@ impl ReceiveMessageStream {
             .batches
             .into_iter()
             .rev()
-            .map(|part| PoppedBatchToDeliver {
+            .map(|part| PoppedQueueDeliveryCursor {
                 receipt_handle_prefix: pop_request::handle(broker, job, &part, 0).batch_prefix(),
                 record_byte_range: part.record_byte_range,
                 reconsume_times: part.reconsume_times.into_vec().into_iter(),
@@ -126,7 +126,7 @@ impl ReceiveMessageStream {
                 "{start} {} {} {} {source} {broker_name} {queue} ",
                 header.pop_time, header.invisible_time, header.revive_qid,
             );
-            self.batches.push(PoppedBatchToDeliver {
+            self.batches.push(PoppedQueueDeliveryCursor {
                 record_byte_range: begin..end,
                 receipt_handle_prefix: handle,
                 reconsume_times: repeats.into_iter(),
@@ -159,7 +159,7 @@ impl ReceiveMessageStream {
             lite_topic: None,
         };
         self.remaining_messages = repeats.len();
-        self.batches.push(PoppedBatchToDeliver {
+        self.batches.push(PoppedQueueDeliveryCursor {
             record_byte_range: 0..self.records.len(),
             receipt_handle_prefix: handle.batch_prefix(),
             reconsume_times: repeats.into_iter(),

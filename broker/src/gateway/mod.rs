@@ -38,8 +38,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::consumer::MAX_POLL;
 use self::route::BrokerGrpcEndpointResolver;
-use self::session::{GrpcSession, JoinConsumerGroupRequest, TICK};
-use crate::authorization::{Authorizer, ClientProtocol, Principal, UnauthenticatedCaller};
+use self::session::{ConsumerGroupAclRequest, GrpcSession, TICK};
+use crate::authorization::{Authorizer, ClaimedCallerIdentity, ClientProtocol, Principal};
 use crate::forward::MasterConnectionsByBrokerName;
 
 /// Longest request: 32 messages of 4 MiB, as in upstream.
@@ -343,7 +343,7 @@ impl GrpcGateway {
             settings.backoff_policy = Some(producer_backoff());
         } else if let Some(wanted) = reported.subscription {
             let group = group_of(wanted.group)?;
-            let membership = principal.authorize(JoinConsumerGroupRequest(group.clone()))?;
+            let membership = principal.authorize(ConsumerGroupAclRequest(group.clone()))?;
             let entries = &wanted.subscriptions;
             let mut subjects = Vec::new();
             for entry in entries {
@@ -410,7 +410,7 @@ fn verify(
     call: &GrpcCallContext,
     previous: Option<&Principal>,
 ) -> Result<Principal, Status> {
-    let caller = UnauthenticatedCaller {
+    let caller = ClaimedCallerIdentity {
         protocol: ClientProtocol::Grpc,
         address: call.peer(),
         user: Some(call.access_key()),
@@ -534,7 +534,7 @@ impl grpc::MessagingService for GrpcGateway {
             if let Some(group) = request.group.filter(|group| !group.name.is_empty()) {
                 let group = from
                     .principal
-                    .authorize(JoinConsumerGroupRequest(group.name))?;
+                    .authorize(ConsumerGroupAclRequest(group.name))?;
                 session.join_group(&group, request.client_type, &[])?;
             }
             session.heartbeat(&from.principal).await?;

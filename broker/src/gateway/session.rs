@@ -11,7 +11,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::client::{ClientChannelInfo, ClientRegistrationKey, GrpcClientSession};
 use broker_core::pop::queue::{PopAutoRenewConsumerId, PopBatchId};
-use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::record::PopLeaseRecordEncoder;
 use broker_core::pop::{AutoRenewedPopBatch, PopQueueId};
 use broker_core::quota::ConnectionQuotaPermits;
 use broker_core::state::MetadataAckLevel;
@@ -125,9 +125,9 @@ pub(super) fn is_push_consumer(kind: i32) -> bool {
 }
 
 /// A client says that it belongs to this consumer group.
-pub(super) struct JoinConsumerGroupRequest(pub(super) String);
+pub(super) struct ConsumerGroupAclRequest(pub(super) String);
 
-impl AccessControlledRequest for JoinConsumerGroupRequest {
+impl AccessControlledRequest for ConsumerGroupAclRequest {
     fn code(&self) -> i32 {
         request_code::HEART_BEAT
     }
@@ -375,7 +375,7 @@ impl GrpcSession {
     /// Notes that the client belongs to a group, and that it consumes these topics.
     pub(super) fn join_group(
         &self,
-        group: &Authorized<JoinConsumerGroupRequest>,
+        group: &Authorized<ConsumerGroupAclRequest>,
         kind: i32,
         subscriptions: &[AuthorizedSubscription<'_>],
     ) -> Result<(), RequestError> {
@@ -512,7 +512,7 @@ impl GrpcSession {
         if !self.is_open() {
             return;
         }
-        let mut writer = PopLeaseRecordWriter::default();
+        let mut writer = PopLeaseRecordEncoder::default();
         let mut unrecorded = self.batches_awaiting_first_renewal.lock();
         let count = count.min(unrecorded.len());
         for held in unrecorded.drain(..count) {
@@ -538,7 +538,7 @@ impl GrpcSession {
         let broker = &*self.broker;
         let now = broker.node.clock.now_ms();
         let is_open = self.is_open();
-        let mut writer = PopLeaseRecordWriter::default();
+        let mut writer = PopLeaseRecordEncoder::default();
         let mut added = broker.pop_leases.claim(self.auto_renew_consumer_id);
         if !is_open {
             added.extend(self.batches_awaiting_first_renewal.lock().drain(..));
@@ -583,7 +583,7 @@ impl GrpcSession {
         self.store(&mut writer);
     }
 
-    fn store(&self, writer: &mut PopLeaseRecordWriter) {
+    fn store(&self, writer: &mut PopLeaseRecordEncoder) {
         let broker = &*self.broker;
         match leases::store(broker, writer) {
             Ok(Some(_)) => broker.store.drive(),

@@ -10,7 +10,7 @@ use broker_core::pop::queue::QueuePopLeases;
 use broker_core::pop::{PopQueueId, PopSourceTopicKind};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
-use crate::group_topics::ConsumedTopicsSnapshot;
+use crate::group_topics::ConsumerGroupTopicsSnapshot;
 use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent, is_parent_of};
 
 /// The age of a message may have to be read from disk. After this time, the remaining ages are left
@@ -39,7 +39,7 @@ pub(super) struct ConsumerLag {
 pub(super) fn pairs(broker: &BrokerState) -> Vec<(String, String)> {
     let mut pairs = Vec::new();
     for group in broker.metadata.groups.names() {
-        let mut topics = ConsumedTopicsSnapshot::of(broker, &group).all();
+        let mut topics = ConsumerGroupTopicsSnapshot::of(broker, &group).all();
         topics.extend(bound_parent(broker, &group));
         let topics = topics.into_iter().filter(|topic| {
             !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) && !store::is_light_queue(topic)
@@ -162,7 +162,7 @@ fn measure(
     let leases = broker.pop_leases.find(group, topic);
     // As in its statistics, a group that pulls from a topic has all of its queues to read.
     let reads_all_queues = leases.is_none()
-        && (committed.is_some() || ConsumedTopicsSnapshot::of(broker, group).assigns_queues());
+        && (committed.is_some() || ConsumerGroupTopicsSnapshot::of(broker, group).assigns_queues());
     let (mut ready, mut in_flight) = (0, 0);
     let mut firsts = OldestUnackedAndUnreadMessages::default();
     for id in 0..config.write_queue_nums.max(config.read_queue_nums) {

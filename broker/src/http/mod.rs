@@ -18,11 +18,11 @@ use crate::context::BrokerContext;
 #[derive(Default)]
 pub struct HealthProbeState {
     broker_context: OnceLock<Weak<BrokerContext>>,
-    server: Mutex<Option<remoting::http::HealthProbeServer>>,
+    server: Mutex<Option<remoting::http::HealthAndMetricsHttpServer>>,
 }
 
 impl HealthProbeState {
-    pub(crate) fn keep(&self, server: Option<remoting::http::HealthProbeServer>) {
+    pub(crate) fn keep(&self, server: Option<remoting::http::HealthAndMetricsHttpServer>) {
         *self.server.lock() = server;
     }
 

@@ -11,7 +11,7 @@ use broker_core::BrokerState;
 use broker_core::metadata::topic::LEASE_TOPIC;
 use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{PopAutoRenewConsumerId, PopBatchId, PopLeaseChange, QueuePopLeases};
-use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::record::PopLeaseRecordEncoder;
 use broker_core::pop::{PopQueueId, PopSourceTopicKind};
 use bytes::Bytes;
 use protocol::message::MessageRecordView;
@@ -117,7 +117,7 @@ pub(crate) fn acknowledge_all(
     request: &Authorized<ConsumeAuthorizationRequest<'_>>,
     lite_topic: Option<&str>,
     messages: &[PoppedMessageId],
-    writer: &mut PopLeaseRecordWriter,
+    writer: &mut PopLeaseRecordEncoder,
     mut outcome: impl FnMut(PopAckOutcome),
 ) {
     let group = &*request.group;
@@ -134,7 +134,7 @@ pub(crate) fn acknowledge_all(
 pub(super) fn acknowledge(
     broker: &BrokerState,
     claim: &PoppedMessageRef<'_>,
-    writer: &mut PopLeaseRecordWriter,
+    writer: &mut PopLeaseRecordEncoder,
 ) {
     let message = PoppedMessageId {
         queue: claim.queue,
@@ -155,7 +155,7 @@ fn release(
     broker: &BrokerState,
     (group, topic): (&str, &str),
     messages: &[PoppedMessageId],
-    writer: &mut PopLeaseRecordWriter,
+    writer: &mut PopLeaseRecordEncoder,
     mut outcome: impl FnMut(PopAckOutcome),
 ) {
     let topic_leases = broker.pop_leases.find(group, topic);
@@ -221,7 +221,7 @@ pub(crate) fn change_invisible_time(
     lite_topic: Option<&str>,
     message: PoppedMessageId,
     time: InvisibleTimeChange,
-    writer: &mut PopLeaseRecordWriter,
+    writer: &mut PopLeaseRecordEncoder,
 ) -> Option<PopBatchId> {
     let (topic, message) = locate(broker, request, lite_topic, message);
     let claim = PoppedMessageRef {
@@ -240,7 +240,7 @@ pub(super) fn extend(
     broker: &BrokerState,
     claim: &PoppedMessageRef<'_>,
     time: InvisibleTimeChange,
-    writer: &mut PopLeaseRecordWriter,
+    writer: &mut PopLeaseRecordEncoder,
 ) -> Option<PopBatchId> {
     let topic_leases = broker.pop_leases.find(claim.group, claim.topic)?;
     let mut lease_queues = topic_leases.lock()?;
@@ -296,7 +296,7 @@ pub(crate) fn renew(
     (queue, batch): (PopQueueId, PopBatchId),
     invisible_ms: i64,
     holder: Option<PopAutoRenewConsumerId>,
-    writer: &mut PopLeaseRecordWriter,
+    writer: &mut PopLeaseRecordEncoder,
 ) -> bool {
     let Some(topic_leases) = broker.pop_leases.find(group, topic) else {
         return false;
@@ -341,7 +341,7 @@ pub(super) fn log_restart(
 ) {
     let change = PopLeaseChange::Restarted { next };
     leases.apply(&change);
-    let mut writer = PopLeaseRecordWriter::default();
+    let mut writer = PopLeaseRecordEncoder::default();
     writer.push(group, topic, id, &change);
     if let Err(error) = store(broker, &mut writer) {
         tracing::warn!(group, topic, %error, "a reset offset is lost if the broker stops now");
@@ -390,7 +390,7 @@ pub(crate) fn clear_group(broker: &BrokerState, deleted: &str) -> Result<(), Put
     broker
         .pop_leases
         .remove_queues(|group, _, _| group == deleted);
-    let mut writer = PopLeaseRecordWriter::default();
+    let mut writer = PopLeaseRecordEncoder::default();
     // Idle queues are not in the table, but a new master may still read their records.
     let queue = broker.store.find_queue(LEASE_TOPIC, 0);
     if queue.is_some_and(|queue| queue.end_offset() > 0) {
@@ -418,7 +418,7 @@ pub(super) fn commit(
 /// changes.
 pub(crate) fn store(
     broker: &BrokerState,
-    writer: &mut PopLeaseRecordWriter,
+    writer: &mut PopLeaseRecordEncoder,
 ) -> Result<Option<AppendResult>, PutError> {
     if writer.is_empty() {
         return Ok(None);
@@ -431,7 +431,7 @@ pub(crate) fn store(
 /// slave that is away.
 pub(crate) fn store_for_response(
     broker: &BrokerState,
-    writer: &mut PopLeaseRecordWriter,
+    writer: &mut PopLeaseRecordEncoder,
 ) -> Result<ResponseDurabilityRequirement, RequestError> {
     let mut target = ResponseDurabilityRequirement::nothing(broker);
     if let Some(appended) = store(broker, writer).map_err(|error| refusal(&error))? {

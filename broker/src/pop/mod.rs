@@ -29,9 +29,9 @@ use broker_core::metadata::topic::{LEASE_TOPIC, Topic};
 use broker_core::pop::queue::{
     MAX_BATCH, OrderedPopBatchInfo, OrderedPopDecision, PopBatchId, PopLeaseChange, QueuePopLeases,
 };
-use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::record::PopLeaseRecordEncoder;
 use broker_core::pop::{PopQueueId, PopSourceTopicKind, TopicPopLeases, TopicPopLeasesInner};
-use broker_core::quota::{QuotaLimiter, RequestQuotas};
+use broker_core::quota::{QuotaLimiter, UserAndTopicQuotaLimiters};
 use bytes::BytesMut;
 use memory::{LongPollMemoryReservation, MemoryReservation, SMALL_BYTES};
 use protocol::message::records;
@@ -90,7 +90,7 @@ pub(crate) struct ValidatedPopRequest {
 }
 
 impl ValidatedPopRequest {
-    fn quotas(&self) -> RequestQuotas<'_> {
+    fn quotas(&self) -> UserAndTopicQuotaLimiters<'_> {
         self.topic.quotas(self.user_quota.as_ref())
     }
 }
@@ -268,7 +268,7 @@ pub(crate) fn release_undelivered(
     job: &ValidatedPopRequest,
     popped: &PopResult,
 ) {
-    let mut writer = PopLeaseRecordWriter::default();
+    let mut writer = PopLeaseRecordEncoder::default();
     let after = i64::try_from(UNDELIVERED_RELEASE_DELAY.as_millis()).unwrap_or(0);
     for part in &popped.batches {
         for offset in &part.offsets {
@@ -542,7 +542,7 @@ struct PopResultBuilder<'a> {
     memory_denied_bytes: Option<usize>,
     batches: SmallVec<[PoppedQueueBatch; 4]>,
     lease_changes: SmallVec<[(PopQueueId, PopLeaseChange); 4]>,
-    writer: PopLeaseRecordWriter,
+    writer: PopLeaseRecordEncoder,
     message_count: usize,
     rest_num: i64,
     /// A queue has messages that were not looked at.
@@ -570,7 +570,7 @@ impl<'a> PopResultBuilder<'a> {
             memory_denied_bytes: None,
             batches: SmallVec::new(),
             lease_changes: SmallVec::new(),
-            writer: PopLeaseRecordWriter::default(),
+            writer: PopLeaseRecordEncoder::default(),
             message_count: 0,
             rest_num: 0,
             has_unscanned_messages: false,

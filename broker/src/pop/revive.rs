@@ -9,7 +9,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::metadata::topic::{LEASE_TOPIC, Topic};
 use broker_core::pop::queue::{PopBatchId, PopLeaseChange};
-use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::record::PopLeaseRecordEncoder;
 use broker_core::pop::{PopLeaseTableLoader, PopQueueId, TopicPopLeases, TopicPopLeasesInner};
 use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
 use bytes::Bytes;
@@ -382,8 +382,8 @@ impl PopReviveService {
             let Some(lease_queues) = topic_leases.lock() else {
                 return Ok(None);
             };
-            let mut writer = PopLeaseRecordWriter::default();
-            let mut append = |writer: &mut PopLeaseRecordWriter| {
+            let mut writer = PopLeaseRecordEncoder::default();
+            let mut append = |writer: &mut PopLeaseRecordEncoder| {
                 if let Some(appended) = leases::store(&self.state, writer)? {
                     let first = summary.map_or(appended.queue_offset, |(first, _)| first);
                     summary = Some((first, appended.end_phy_offset));
@@ -486,7 +486,7 @@ impl ExpiredPopReviver<'_> {
             batch,
             offset,
         };
-        let mut writer = PopLeaseRecordWriter::default();
+        let mut writer = PopLeaseRecordEncoder::default();
         leases::extend(self.broker, &claim, time, &mut writer);
         leases::store(self.broker, &mut writer)?;
         self.broker.store.drive();
@@ -494,7 +494,7 @@ impl ExpiredPopReviver<'_> {
     }
 
     fn release(&self, places: &[(PopQueueId, PopBatchId, i64)]) -> Result<(), PutError> {
-        let mut writer = PopLeaseRecordWriter::default();
+        let mut writer = PopLeaseRecordEncoder::default();
         for (queue, batch, offset) in places {
             let claim = leases::PoppedMessageRef {
                 group: &self.topic_leases.group,
@@ -556,7 +556,7 @@ impl ExpiredPopReviver<'_> {
                 lease_queues.queues.get(queue)?.release(*batch, *offset)
             })
             .collect();
-        let mut writer = PopLeaseRecordWriter::default();
+        let mut writer = PopLeaseRecordEncoder::default();
         let texts: Vec<_> = copies
             .iter()
             .map(|(_, properties)| String::from_utf8_lossy(properties))

@@ -5,7 +5,7 @@ use broker_core::metadata::topic::Topic;
 use broker_core::pop::queue::{
     MAX_BATCH, OrderedPopBatchInfo, OrderedPopDecision, PopLeaseChange, QueuePopLeases,
 };
-use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::record::PopLeaseRecordEncoder;
 use broker_core::pop::{PopQueueId, TopicPopLeases, TopicPopLeasesInner};
 use bytes::BytesMut;
 use protocol::message::records;
@@ -247,7 +247,7 @@ impl SingleQueuePopContext<'_, '_> {
         if id.pop_time != collector.pop_time && !collector.batches.is_empty() {
             return Err(PopAttemptOutcome::More);
         }
-        let mut writer = PopLeaseRecordWriter::default();
+        let mut writer = PopLeaseRecordEncoder::default();
         writer.push(group, topic, queue, &change);
         let appended = append_leases(broker, self.lease_record_topic, writer.body())
             .map_err(|error| PopAttemptOutcome::Refused(leases::refusal(&error)))?;

@@ -20,8 +20,8 @@ use remoting::signature::{RequestSignatureFields, SigningKey};
 use super::consumption::TOPIC_LIST_SEPARATOR;
 use super::handler::RequestError;
 use crate::authorization::{
-    AclResources, Authorizer, ClientProtocol, PRINCIPAL_ADDRESS, PRINCIPAL_USER, Principal,
-    UnauthenticatedCaller, audit, names_of, resource,
+    AclResources, Authorizer, ClaimedCallerIdentity, ClientProtocol, PRINCIPAL_ADDRESS,
+    PRINCIPAL_USER, Principal, audit, names_of, resource,
 };
 
 /// Stands for a topic or group that a request should name but does not.
@@ -42,7 +42,7 @@ enum AclResourceSource {
     /// Nowhere: it concerns all of them.
     All,
     /// In its body.
-    Body(fn(&RequiredPermission, &[u8]) -> RequestBodyAclResources),
+    Body(fn(&RequiredPermission, &[u8]) -> RequestBodyAclResourcesResult),
 }
 
 /// What a request does with the topics and groups that it names.
@@ -161,7 +161,7 @@ impl RequiredPermission {
     /// The names are in the body.
     pub(super) const fn in_body(
         self,
-        read: fn(&RequiredPermission, &[u8]) -> RequestBodyAclResources,
+        read: fn(&RequiredPermission, &[u8]) -> RequestBodyAclResourcesResult,
     ) -> Self {
         Self {
             resource_source: AclResourceSource::Body(read),
@@ -278,7 +278,7 @@ impl RequiredPermission {
 }
 
 /// Topics and groups in a body.
-pub(super) type RequestBodyAclResources =
+pub(super) type RequestBodyAclResourcesResult =
     Result<Vec<RequestedAclResource<'static>>, json::JsonError>;
 
 fn topic(needs: &RequiredPermission, name: String) -> RequestedAclResource<'static> {
@@ -289,7 +289,7 @@ fn group(needs: &RequiredPermission, name: String) -> RequestedAclResource<'stat
     resource(AclResourceType::Group, name.into(), needs.group_actions)
 }
 
-pub(super) fn of_lock(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
+pub(super) fn of_lock(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResourcesResult {
     let lock: LockBatchRequestBody = json::from_slice(body)?;
     let queues = lock.mq_set.into_iter();
     let mut all: Vec<_> = queues.map(|queue| topic(needs, queue.topic)).collect();
@@ -297,7 +297,10 @@ pub(super) fn of_lock(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAcl
     Ok(all)
 }
 
-pub(super) fn of_assignment(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
+pub(super) fn of_assignment(
+    needs: &RequiredPermission,
+    body: &[u8],
+) -> RequestBodyAclResourcesResult {
     let asked: QueryAssignmentRequestBody = json::from_slice(body)?;
     Ok(vec![
         topic(needs, asked.topic),
@@ -305,7 +308,7 @@ pub(super) fn of_assignment(needs: &RequiredPermission, body: &[u8]) -> RequestB
     ])
 }
 
-pub(super) fn of_topics(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
+pub(super) fn of_topics(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResourcesResult {
     let list: CreateTopicListRequestBody = json::from_slice(body)?;
     let configs = list.topic_config_list.into_iter();
     Ok(configs
@@ -313,12 +316,12 @@ pub(super) fn of_topics(needs: &RequiredPermission, body: &[u8]) -> RequestBodyA
         .collect())
 }
 
-pub(super) fn of_group(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
+pub(super) fn of_group(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResourcesResult {
     let config: SubscriptionGroupConfig = json::from_slice(body)?;
     Ok(vec![group(needs, config.group_name)])
 }
 
-pub(super) fn of_groups(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
+pub(super) fn of_groups(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResourcesResult {
     let list: SubscriptionGroupList = json::from_slice(body)?;
     let configs = list.group_config_list.into_iter();
     Ok(configs
@@ -329,7 +332,7 @@ pub(super) fn of_groups(needs: &RequiredPermission, body: &[u8]) -> RequestBodyA
 pub(super) fn of_deleted_topics(
     needs: &RequiredPermission,
     body: &[u8],
-) -> RequestBodyAclResources {
+) -> RequestBodyAclResourcesResult {
     let list: DeleteTopicListRequestBody = json::from_slice(body)?;
     let names = list.topic_list.into_iter();
     Ok(names.map(|name| topic(needs, name)).collect())
@@ -338,7 +341,7 @@ pub(super) fn of_deleted_topics(
 pub(super) fn of_deleted_groups(
     needs: &RequiredPermission,
     body: &[u8],
-) -> RequestBodyAclResources {
+) -> RequestBodyAclResourcesResult {
     let list: DeleteSubscriptionGroupListRequestBody = json::from_slice(body)?;
     let names = list.group_name_list.into_iter();
     Ok(names.map(|name| group(needs, name)).collect())
@@ -353,7 +356,7 @@ pub(super) fn authenticate(
 ) -> Result<Principal, RequestError> {
     let mut signed = RequestSignatureFields::read(&request.header, request.body);
     let user = signed.access_key();
-    let caller = UnauthenticatedCaller {
+    let caller = ClaimedCallerIdentity {
         protocol: ClientProtocol::Remoting,
         address: connection.peer(),
         user: user.as_deref(),

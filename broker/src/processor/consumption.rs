@@ -14,7 +14,7 @@ use protocol::body::{
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, ok, ok_json, ok_keyed};
-use crate::group_topics::{ConsumedTopicsSnapshot, groups_of_topic};
+use crate::group_topics::{ConsumerGroupTopicsSnapshot, groups_of_topic};
 use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent};
 
 /// Separates topics in the `topicList` of GET_CONSUME_STATS.
@@ -32,7 +32,7 @@ pub(crate) fn get_consume_stats(
         request.text_or_blank("topic"),
         request.text_or_blank("topicList"),
     );
-    let read = ConsumedTopicsSnapshot::of(broker, group);
+    let read = ConsumerGroupTopicsSnapshot::of(broker, group);
     let topics: BTreeSet<String> = match asked {
         ("", "") => read.in_statistics(),
         ("", list) => list
@@ -74,7 +74,7 @@ pub(crate) fn get_broker_consume_stats(
     };
     for group in broker.metadata.groups.names() {
         let mut of_group = Vec::new();
-        for name in ConsumedTopicsSnapshot::of(broker, &group).in_statistics() {
+        for name in ConsumerGroupTopicsSnapshot::of(broker, &group).in_statistics() {
             let Some(topic) = broker.metadata.topics.get(&name) else {
                 continue;
             };
@@ -193,7 +193,7 @@ pub(crate) fn query_topics_by_consumer(
 ) -> RequestHandlerResult {
     let group = request.text("group")?;
     let mut topics = broker.metadata.offsets.topics_of_group(group);
-    topics.extend(ConsumedTopicsSnapshot::of(broker, group).in_statistics());
+    topics.extend(ConsumerGroupTopicsSnapshot::of(broker, group).in_statistics());
     ok_json(&TopicList {
         broker_addr: Some(broker.node.address()),
         topic_list: topics,
@@ -300,7 +300,7 @@ fn clone_offsets(broker: &BrokerState, request: &RemotingCommand) -> RequestHand
         "" => broker.metadata.offsets.topics_of_group(source),
         topic => BTreeSet::from([topic.to_owned()]),
     };
-    let read = ConsumedTopicsSnapshot::of(broker, source);
+    let read = ConsumerGroupTopicsSnapshot::of(broker, source);
     for topic in topics {
         if broker.metadata.topics.get(&topic).is_none() {
             tracing::warn!(topic, "clone offsets: no such topic");

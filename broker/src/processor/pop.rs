@@ -15,7 +15,7 @@ use broker_core::BrokerState;
 use broker_core::ack::{PendingSendAck, SendAckPayload};
 use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{MAX_BATCH, PopBatchId};
-use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::record::PopLeaseRecordEncoder;
 use broker_core::pop::{PopQueueId, PopSourceTopicKind};
 use broker_core::quota::ConnectionQuotaPermits;
 use bytes::{Bytes, BytesMut};
@@ -386,7 +386,7 @@ enum AckOrChangeInvisibleRequest {
 /// Changes of leases that were not stored yet, and the responses that wait for that.
 #[derive(Default)]
 pub(super) struct PendingPopLeaseChanges {
-    writer: PopLeaseRecordWriter,
+    writer: PopLeaseRecordEncoder,
     responses: Vec<(DeferredResponseContext, SendAckPayload)>,
 }
 
@@ -667,7 +667,7 @@ impl AckOrChangeInvisibleRequest {
         &self,
         broker: &BrokerState,
         reply: &OwnedRequestCorrelationFields,
-        writer: &mut PopLeaseRecordWriter,
+        writer: &mut PopLeaseRecordEncoder,
     ) -> SendAckPayload {
         match self {
             Self::Acknowledge(all) => {

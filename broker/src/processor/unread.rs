@@ -12,7 +12,7 @@ use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, lite};
 
 use super::handler::{RequestError, RequestHandlerResult, ok_json};
-use crate::group_topics::{ConsumedTopicsSnapshot, popped_topic};
+use crate::group_topics::{ConsumerGroupTopicsSnapshot, popped_topic};
 use crate::pop::lite_lag::{LiteConsumerGroupLag, unclaimed_messages};
 
 /// Opens the queues of all topics, so it may block.
@@ -52,7 +52,7 @@ fn topics_by_group(broker: &BrokerState) -> TopicsByConsumerGroup {
     groups.extend(broker.clients.consumers.all().into_keys());
     let mut reading = TopicsByConsumerGroup::new();
     for group in groups {
-        let topics = ConsumedTopicsSnapshot::of(broker, &group).all();
+        let topics = ConsumerGroupTopicsSnapshot::of(broker, &group).all();
         reading.insert(group, topics);
     }
     let known: BTreeSet<String> = reading.values().flatten().cloned().collect();
@@ -67,7 +67,7 @@ fn topics_by_group(broker: &BrokerState) -> TopicsByConsumerGroup {
             } else {
                 reading.keys().find(pops).map_or(rest, String::as_str)
             };
-            if ConsumedTopicsSnapshot::of(broker, group).reads(name) {
+            if ConsumerGroupTopicsSnapshot::of(broker, group).reads(name) {
                 let topics = reading.entry(group.to_owned()).or_default();
                 topics.insert(name.to_owned());
             }
@@ -85,7 +85,7 @@ fn by_groups(broker: &BrokerState, reading: &TopicsByConsumerGroup) -> Vec<Unrea
         // offline.
         let topics = match &members {
             Some(members) if members.has_only_broadcasting_members() => {
-                &ConsumedTopicsSnapshot::of(broker, group).committed()
+                &ConsumerGroupTopicsSnapshot::of(broker, group).committed()
             }
             _ => topics,
         };

@@ -97,7 +97,7 @@ impl CompactionLowYieldBackoff {
 }
 
 #[derive(Debug, Default)]
-struct CompactionProgress {
+struct CompactionFileDeletionState {
     deletable: DeletableCommitLogPrefix,
     /// The end of a file that should be deleted.
     expiring_file_end_phy_offset: Option<u64>,
@@ -106,7 +106,7 @@ struct CompactionProgress {
 /// The thread that prepares the log's oldest files for deletion.
 pub(crate) struct CompactionService {
     state: Arc<BrokerState>,
-    progress: Mutex<CompactionProgress>,
+    progress: Mutex<CompactionFileDeletionState>,
     signal: Arc<ServiceWakeupSignal>,
     /// Bytes that were copied since the start.
     copied_bytes: AtomicU64,

@@ -170,7 +170,7 @@ fn count(counter: &AtomicU64) {
 
 /// Where an open half message is copied to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HalfMessageRequeueReason {
+pub(super) enum HalfMessageMoveReason {
     /// To the end of the half queue, because its producer is asked. Contains how many times,
     /// including this one.
     Check(i32),
@@ -185,13 +185,13 @@ pub(super) enum HalfMessageRequeueReason {
 /// result starts with one record for each copy.
 pub(super) fn move_half_messages(
     broker: &BrokerState,
-    moves: &[(HalfMessage<'_>, HalfMessageRequeueReason)],
+    moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
 ) -> Result<AppendResult, PutError> {
     let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
     let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
     let max_time_topic = if moves
         .iter()
-        .any(|(_, to)| *to == HalfMessageRequeueReason::GiveUp)
+        .any(|(_, to)| *to == HalfMessageMoveReason::GiveUp)
     {
         Some(own_topic(broker, TRANS_CHECK_MAX_TIME_TOPIC)?)
     } else {
@@ -200,10 +200,10 @@ pub(super) fn move_half_messages(
     let properties: Vec<Cow<'_, str>> = moves
         .iter()
         .map(|(half, to)| match to {
-            HalfMessageRequeueReason::Check(times) => lossy(half.copied_properties(Some(*times))),
-            HalfMessageRequeueReason::Forward => lossy(half.copied_properties(None)),
+            HalfMessageMoveReason::Check(times) => lossy(half.copied_properties(Some(*times))),
+            HalfMessageMoveReason::Forward => lossy(half.copied_properties(None)),
             // It names its original, so that it cannot be resumed after a late decision.
-            HalfMessageRequeueReason::GiveUp => match half.copied_properties(None) {
+            HalfMessageMoveReason::GiveUp => match half.copied_properties(None) {
                 named if named.len() <= MAX_PROPERTIES_BYTES => lossy(named),
                 _ => String::from_utf8_lossy(half.record.properties),
             },
@@ -212,8 +212,8 @@ pub(super) fn move_half_messages(
     let ops: Vec<TransactionOpMessages> = moves
         .iter()
         .map(|(half, to)| match to {
-            HalfMessageRequeueReason::Check(times) => TransactionOpMessages::of_moved(half, *times),
-            HalfMessageRequeueReason::Forward | HalfMessageRequeueReason::GiveUp => {
+            HalfMessageMoveReason::Check(times) => TransactionOpMessages::of_moved(half, *times),
+            HalfMessageMoveReason::Forward | HalfMessageMoveReason::GiveUp => {
                 TransactionOpMessages::of_moved(half, 0)
             }
         })
@@ -221,7 +221,7 @@ pub(super) fn move_half_messages(
     let mut messages = Vec::with_capacity(moves.len() * 2);
     for ((half, to), properties) in moves.iter().zip(&properties) {
         let topic = match (to, &max_time_topic) {
-            (HalfMessageRequeueReason::GiveUp, Some(topic)) => topic,
+            (HalfMessageMoveReason::GiveUp, Some(topic)) => topic,
             _ => &half_topic,
         };
         messages.push(copy_of(&half.record, topic, properties));

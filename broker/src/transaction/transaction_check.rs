@@ -32,9 +32,7 @@ use protocol::{RemotingCommand, request_code};
 use remoting::Connection;
 use store::{PutError, ReadError};
 
-use super::half_queue::{
-    HalfMessageRequeueReason, discard, is_of_deleted_topic, move_half_messages,
-};
+use super::half_queue::{HalfMessageMoveReason, discard, is_of_deleted_topic, move_half_messages};
 use super::op_queue::{first_op_after, positions};
 use crate::append::half_message::{
     HalfMessage, TransactionCheckAction, TransactionCheckParams, op_states,
@@ -326,7 +324,7 @@ impl TransactionCheckService {
                 break;
             }
             if !self.drop_if_deleted(&half, end)? {
-                self.add_move(&mut batch, bytes, HalfMessageRequeueReason::Forward)?;
+                self.add_move(&mut batch, bytes, HalfMessageMoveReason::Forward)?;
             }
         }
         self.execute_batch(&batch)?;
@@ -361,7 +359,7 @@ impl TransactionCheckService {
         &self,
         batch: &mut HalfMessageRequeueBatch,
         bytes: Bytes,
-        to: HalfMessageRequeueReason,
+        to: HalfMessageMoveReason,
     ) -> Result<(), PutError> {
         batch.bytes += bytes.len();
         batch.records_with_reason.push((bytes, to));
@@ -430,17 +428,17 @@ impl TransactionCheckService {
                 let phy_offset = u64::try_from(half.record.physical_offset).unwrap_or(0);
                 let to = match half.examine(&round) {
                     TransactionCheckAction::EndRound => break 'round,
-                    TransactionCheckAction::GiveUp => HalfMessageRequeueReason::GiveUp,
+                    TransactionCheckAction::GiveUp => HalfMessageMoveReason::GiveUp,
                     TransactionCheckAction::Check(times)
                         if matches!(self.producer(&half, times), ProducerAvailability::Busy) =>
                     {
                         break 'round;
                     }
-                    TransactionCheckAction::Check(times) => HalfMessageRequeueReason::Check(times),
+                    TransactionCheckAction::Check(times) => HalfMessageMoveReason::Check(times),
                     TransactionCheckAction::Wait(_)
                         if self.is_left_behind(offset, phy_offset, end) =>
                     {
-                        HalfMessageRequeueReason::Forward
+                        HalfMessageMoveReason::Forward
                     }
                     TransactionCheckAction::Wait(until_ms) => {
                         if immune.len() < MAX_IMMUNE {
@@ -486,7 +484,7 @@ impl TransactionCheckService {
     fn execute_batch(&self, batch: &HalfMessageRequeueBatch) -> Result<(), PutError> {
         let table = &self.state.half_messages;
         let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
-        let moves: Vec<(HalfMessage<'_>, HalfMessageRequeueReason)> = batch
+        let moves: Vec<(HalfMessage<'_>, HalfMessageMoveReason)> = batch
             .records_with_reason
             .iter()
             .filter_map(|(bytes, to)| Some((HalfMessage::parse(bytes)?, *to)))
@@ -497,7 +495,7 @@ impl TransactionCheckService {
 
     fn carry_out_moves(
         &self,
-        moves: &[(HalfMessage<'_>, HalfMessageRequeueReason)],
+        moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
     ) -> Result<(), PutError> {
         if moves.is_empty() {
             return Ok(());
@@ -535,7 +533,7 @@ impl TransactionCheckService {
         let mut asked = 0;
         for (at, (half, to)) in moves.iter().enumerate() {
             match to {
-                HalfMessageRequeueReason::Check(times) => {
+                HalfMessageMoveReason::Check(times) => {
                     let Some(copy) = appended.records.get(at) else {
                         continue;
                     };
@@ -548,7 +546,7 @@ impl TransactionCheckService {
                     let properties = half.copied_properties(Some(*times));
                     asked += u32::from(self.send_check_request(half, *times, &place, &properties));
                 }
-                HalfMessageRequeueReason::GiveUp => {
+                HalfMessageMoveReason::GiveUp => {
                     tracing::warn!(
                         topic = half.real_topic,
                         group = half.producer_group,
@@ -556,7 +554,7 @@ impl TransactionCheckService {
                         "a half message was checked too often, or is too old: moved to TRANS_CHECK_MAX_TIME_TOPIC"
                     );
                 }
-                HalfMessageRequeueReason::Forward => {}
+                HalfMessageMoveReason::Forward => {}
             }
         }
         if asked > 0 {
@@ -568,7 +566,7 @@ impl TransactionCheckService {
         Ok(())
     }
 
-    fn reopen(&self, moves: &[(HalfMessage<'_>, HalfMessageRequeueReason)]) {
+    fn reopen(&self, moves: &[(HalfMessage<'_>, HalfMessageMoveReason)]) {
         for (half, _) in moves {
             self.state.half_messages.reopen(half.offset);
         }
@@ -580,11 +578,11 @@ impl TransactionCheckService {
     fn cannot_be_copied(
         &self,
         half: &HalfMessage<'_>,
-        to: HalfMessageRequeueReason,
+        to: HalfMessageMoveReason,
         error: &PutError,
     ) {
         tracing::warn!(topic = half.real_topic, offset = half.offset.queue_offset, %error, "a half message cannot be copied");
-        if to == HalfMessageRequeueReason::GiveUp {
+        if to == HalfMessageMoveReason::GiveUp {
             return;
         }
         self.state.half_messages.reopen(half.offset);
@@ -700,7 +698,7 @@ impl TransactionCheckService {
 /// Half messages that are copied together.
 #[derive(Default)]
 struct HalfMessageRequeueBatch {
-    records_with_reason: Vec<(Bytes, HalfMessageRequeueReason)>,
+    records_with_reason: Vec<(Bytes, HalfMessageMoveReason)>,
     bytes: usize,
 }
 

@@ -36,7 +36,7 @@ mod load;
 mod queue;
 mod unit;
 
-use files::{ConsumeQueueFlushState, OpenFileCache};
+use files::{ConsumeQueuePendingFlushWork, OpenFileCache};
 use light::LightQueueIndex;
 pub use queue::ConsumeQueue;
 use queue::ConsumeQueueInner;
@@ -98,7 +98,7 @@ pub(crate) struct ConsumeQueueStore {
     delay_levels_ms: Vec<i64>,
     pub(crate) on_load: OnceLock<ConsumeQueueLoadListener>,
     /// Locked while files are written, cut or deleted.
-    flush_state: Mutex<ConsumeQueueFlushState>,
+    flush_state: Mutex<ConsumeQueuePendingFlushWork>,
 }
 
 impl ConsumeQueueStore {
@@ -189,7 +189,7 @@ impl ConsumeQueueStore {
             checkpointed_ranges: Mutex::new(CheckpointedQueueOffsetRanges::new()),
             delay_levels_ms,
             on_load: OnceLock::new(),
-            flush_state: Mutex::new(ConsumeQueueFlushState::default()),
+            flush_state: Mutex::new(ConsumeQueuePendingFlushWork::default()),
         })
     }
 
@@ -645,7 +645,7 @@ impl ConsumeQueueStore {
     /// Drops what is in memory of a queue whose files are about to be removed.
     fn discard_units(
         &self,
-        work: &mut ConsumeQueueFlushState,
+        work: &mut ConsumeQueuePendingFlushWork,
         queue: &ConsumeQueue,
         inner: &mut ConsumeQueueInner,
         end: i64,

@@ -325,13 +325,13 @@ pub struct MessageStore {
     last_shutdown: LastShutdown,
     /// See [`MessageStore::truncation_count`].
     truncation_count: AtomicU64,
-    checkpoint: Mutex<StoreCheckpointState>,
+    checkpoint: Mutex<StoreCheckpointWriterState>,
     signals: Arc<StoreThreadSignals>,
     threads: Mutex<Vec<JoinHandle>>,
     store_dir_lock: Mutex<Option<StoreDirLock>>,
 }
 
-struct StoreCheckpointState {
+struct StoreCheckpointWriterState {
     files: StoreCheckpointFiles,
     recovery_checkpoint: CrashRecoveryCheckpoint,
     since_last_sync: Stopwatch,
@@ -458,7 +458,7 @@ impl MessageStore {
             recovery_scanned_record_count: recovered.scanned_record_count,
             last_shutdown,
             truncation_count: AtomicU64::new(0),
-            checkpoint: Mutex::new(StoreCheckpointState {
+            checkpoint: Mutex::new(StoreCheckpointWriterState {
                 files,
                 recovery_checkpoint: offsets,
                 since_last_sync: Stopwatch::start(),
@@ -934,7 +934,10 @@ impl MessageStore {
 
     /// Must precede the removal of queue files. Otherwise, after a crash in between, the next start
     /// would treat them as missing.
-    fn expect_no_queues(&self, checkpoint: &mut StoreCheckpointState) -> Result<(), StoreError> {
+    fn expect_no_queues(
+        &self,
+        checkpoint: &mut StoreCheckpointWriterState,
+    ) -> Result<(), StoreError> {
         checkpoint.recovery_checkpoint.queue_count = 0;
         checkpoint.recovery_checkpoint.queue_manifest_end_phy_offset = self.confirm_offset();
         let path = self.config.root.join("offsets");

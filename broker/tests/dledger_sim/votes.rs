@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use broker_raft::entry::{Membership, RaftMemberDataLossState};
-use broker_raft::gate::RaftProposalSequencer;
+use broker_raft::gate::RaftProposalIndexAssigner;
 use broker_raft::member::{RaftMember, RaftRole, RaftSettings};
 use broker_raft::message::{RaftPeerMessage, RaftPeerMessageType};
 
@@ -30,7 +30,7 @@ fn member(id: u64, of: u64, life: u64) -> InMemoryMember {
         now_ms: life,
         election_timeout_seed: 11,
     };
-    let gate = Arc::new(RaftProposalSequencer::new(u64::MAX / 2));
+    let gate = Arc::new(RaftProposalIndexAssigner::new(u64::MAX / 2));
     RaftMember::new(settings, None, InMemoryLog::default(), NullStateStore, gate).unwrap()
 }
 

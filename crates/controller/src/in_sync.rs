@@ -15,7 +15,7 @@ const MAX_JOIN_LAG: Duration = Duration::from_millis(500);
 
 /// One replication connection of a slave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SlaveConnectionId {
+pub struct SlaveReplicationConnectionId {
     /// The slave.
     pub replica_id: ReplicaId,
     connection_serial: u64,
@@ -45,7 +45,7 @@ impl SlaveProgress {
 
 /// What a master may show and acknowledge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReplicationWatermarks {
+pub struct MasterAckAndReadLimits {
     /// Every member that could be elected has the log up to here; `u64::MAX` if the master is the
     /// only one. Consumers see nothing behind it.
     pub confirm_offset: u64,
@@ -128,7 +128,7 @@ impl SyncStateSetTracker {
         position: u64,
         end: u64,
         now: Duration,
-    ) -> SlaveConnectionId {
+    ) -> SlaveReplicationConnectionId {
         let slave = self.slaves.entry(replica_id).or_default();
         slave.connection_serial += 1;
         (
@@ -136,7 +136,7 @@ impl SyncStateSetTracker {
             slave.catch_up_target_time_and_offset,
         ) = (false, (now, end));
         let serial = slave.connection_serial;
-        let connection = SlaveConnectionId {
+        let connection = SlaveReplicationConnectionId {
             replica_id,
             connection_serial: serial,
         };
@@ -144,7 +144,7 @@ impl SyncStateSetTracker {
         connection
     }
 
-    fn slave(&mut self, connection: SlaveConnectionId) -> Option<&mut SlaveProgress> {
+    fn slave(&mut self, connection: SlaveReplicationConnectionId) -> Option<&mut SlaveProgress> {
         let slave = self.slaves.get_mut(&connection.replica_id)?;
         (slave.connection_serial == connection.connection_serial).then_some(slave)
     }
@@ -153,7 +153,7 @@ impl SyncStateSetTracker {
     /// replaced.
     pub fn report(
         &mut self,
-        connection: SlaveConnectionId,
+        connection: SlaveReplicationConnectionId,
         position: u64,
         end: u64,
         now: Duration,
@@ -175,14 +175,18 @@ impl SyncStateSetTracker {
     }
 
     /// Notes that a slave has confirmed the heartbeat that was sent at this time.
-    pub fn confirm_heartbeat(&mut self, connection: SlaveConnectionId, sent_at: Duration) {
+    pub fn confirm_heartbeat(
+        &mut self,
+        connection: SlaveReplicationConnectionId,
+        sent_at: Duration,
+    ) {
         if let Some(slave) = self.slave(connection) {
             slave.lease_confirmed_at = slave.lease_confirmed_at.max(Some(sent_at));
         }
     }
 
     /// Notes that a connection has closed.
-    pub fn disconnect(&mut self, connection: SlaveConnectionId) {
+    pub fn disconnect(&mut self, connection: SlaveReplicationConnectionId) {
         if let Some(slave) = self.slave(connection) {
             slave.is_connection_closed = true;
         }
@@ -243,7 +247,7 @@ impl SyncStateSetTracker {
     }
 
     /// The current marks. `required` is the least number of in-sync members, with the master.
-    pub fn marks(&mut self, required: usize) -> ReplicationWatermarks {
+    pub fn marks(&mut self, required: usize) -> MasterAckAndReadLimits {
         let least = self.awaited().map(|slave| slave.acked_offset).min();
         debug_assert!(
             (self
@@ -260,7 +264,7 @@ impl SyncStateSetTracker {
         let confirmed_at = by_slaves
             .flatten()
             .max(self.lease_confirmed_by_controller_at);
-        ReplicationWatermarks {
+        MasterAckAndReadLimits {
             confirm_offset: least.map_or(u64::MAX, |_| self.confirm_offset),
             min_replicas_acked_offset: if has_enough_in_sync {
                 least.unwrap_or(u64::MAX)

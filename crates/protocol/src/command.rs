@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 
 use super::ext::{CustomHeaderError, ExtFields, from_fields, parse_bool, to_fields};
 use super::frame::{
-    DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, FixedHeaderFields, MAX_BODY, RemotingFrameWriter,
-    SerializeType, split_frame,
+    DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, FixedHeaderFields, MAX_BODY,
+    RemotingFrameHeaderWriter, SerializeType, split_frame,
 };
 use super::{LanguageCode, RemotingHeaderView, VERSION, response_code};
 
@@ -328,7 +328,7 @@ impl RemotingCommand {
 
     /// Appends the frame without its body, but with the length fields of the whole.
     pub fn encode_head(&self, out: &mut BytesMut) {
-        let mut frame = RemotingFrameWriter::begin(
+        let mut frame = RemotingFrameHeaderWriter::begin(
             out,
             self.effective_serialize_type(),
             &FixedHeaderFields {

@@ -152,7 +152,7 @@ pub(super) fn put_int(out: &mut BytesMut, number: impl itoa::Integer) {
 
 /// Writes the header of one frame, field by field and in either format. The caller decides the
 /// order.
-pub(super) struct RemotingFrameWriter<'o> {
+pub(super) struct RemotingFrameHeaderWriter<'o> {
     out: &'o mut BytesMut,
     frame_start: usize,
     serialize_type: SerializeType,
@@ -170,7 +170,7 @@ pub(super) struct FixedHeaderFields<'a> {
     pub remark: Option<&'a str>,
 }
 
-impl<'o> RemotingFrameWriter<'o> {
+impl<'o> RemotingFrameHeaderWriter<'o> {
     pub(super) fn begin(
         out: &'o mut BytesMut,
         serialize_type: SerializeType,
@@ -207,7 +207,7 @@ impl<'o> RemotingFrameWriter<'o> {
             }
         }
         let ext_start = out.len();
-        RemotingFrameWriter {
+        RemotingFrameHeaderWriter {
             out,
             frame_start,
             serialize_type,

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use bytes::BytesMut;
 
 use super::ext::CustomHeaderError;
-use super::frame::{FLAG_RESPONSE, FixedHeaderFields, RemotingFrameWriter, SerializeType};
+use super::frame::{FLAG_RESPONSE, FixedHeaderFields, RemotingFrameHeaderWriter, SerializeType};
 use super::text::int_field;
 use super::{LanguageCode, RemotingHeaderView, VERSION};
 
@@ -120,7 +120,7 @@ pub struct PullResponse<'a> {
 /// Appends a response to a pull, without its body. The caller then appends exactly `body_len` bytes
 /// of records.
 pub fn encode_pull_response(out: &mut BytesMut, response: &PullResponse<'_>, body_len: usize) {
-    let mut frame = RemotingFrameWriter::begin(
+    let mut frame = RemotingFrameHeaderWriter::begin(
         out,
         response.serialize_type,
         &FixedHeaderFields {

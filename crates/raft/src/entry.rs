@@ -76,7 +76,8 @@ pub struct RaftLogCompactionPoint {
 }
 
 /// The CommitLog as a Raft log. Only the group's thread calls these methods. At the same time, the
-/// send path can append messages while the [`gate`](super::gate::RaftProposalSequencer) is open.
+/// send path can append messages while the [`gate`](super::gate::RaftProposalIndexAssigner) is
+/// open.
 ///
 /// Invariant: `base().index <= persisted() <= last_index()`.
 ///

@@ -32,11 +32,11 @@ pub struct AssignedRaftTermAndIndex {
 /// Gives indices to frames in the order in which they lie in the log, and hands them to the group's
 /// thread.
 ///
-/// [`RaftProposalSequencer::stamp`] is called under the store's append lock, so frames get indices
-/// in the order of their positions. The group's thread never waits for the append lock while it
-/// holds the lock of the gate.
+/// [`RaftProposalIndexAssigner::stamp`] is called under the store's append lock, so frames get
+/// indices in the order of their positions. The group's thread never waits for the append lock
+/// while it holds the lock of the gate.
 #[derive(Debug)]
-pub struct RaftProposalSequencer {
+pub struct RaftProposalIndexAssigner {
     state: Mutex<RaftProposalSequencerState>,
     max_uncommitted_bytes: u64,
 }
@@ -50,7 +50,7 @@ struct RaftProposalSequencerState {
     entries_for_raft_thread: Vec<RaftEntryDescriptor>,
 }
 
-impl RaftProposalSequencer {
+impl RaftProposalIndexAssigner {
     /// Creates a closed gate. At most `max_uncommitted` bytes may be appended and not committed;
     /// the last frame may go beyond that.
     pub fn new(max_uncommitted: u64) -> Self {
@@ -78,8 +78,8 @@ impl RaftProposalSequencer {
         self.stamp_if(|_, _| true, kind, position, len)
     }
 
-    /// As [`RaftProposalSequencer::stamp`], for a log that counts its entries itself: it succeeds
-    /// only if the frame gets this index in this term.
+    /// As [`RaftProposalIndexAssigner::stamp`], for a log that counts its entries itself: it
+    /// succeeds only if the frame gets this index in this term.
     pub fn stamp_as(
         &self,
         term: u64,
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn frames_get_indices_in_order_while_it_is_open() {
-        let gate = RaftProposalSequencer::new(1000);
+        let gate = RaftProposalIndexAssigner::new(1000);
         assert_eq!(
             gate.stamp(RaftEntryKind::Records, 0, 10),
             Err(RaftProposalRejection::NotLeader)
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn what_waits_to_be_committed_is_bounded() {
-        let gate = RaftProposalSequencer::new(1000);
+        let gate = RaftProposalIndexAssigner::new(1000);
         gate.open(1, 2);
         assert!(gate.stamp(RaftEntryKind::Records, 1000, 500).is_ok());
         assert_eq!(

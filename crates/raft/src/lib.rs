@@ -9,7 +9,7 @@
 //! [`member::RaftMember`] contains all decisions. It has no clock, socket, thread or file of its
 //! own. It uses the traits [`entry::RaftEntryLog`] and [`entry::HardStateStore`], which the broker
 //! implements with its store, and tests with a simulated disk. The functions that append messages
-//! use only [`gate::RaftProposalSequencer`].
+//! use only [`gate::RaftProposalIndexAssigner`].
 //!
 //! Bytes from the network or the disk are never decoded by the library's own decoders. [`message`]
 //! and [`entry`] have their own ones, with limits.

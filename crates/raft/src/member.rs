@@ -12,7 +12,7 @@ use crate::entry::{
     HardState, HardStateStore, Membership, RaftEntryDescriptor, RaftEntryLog,
     RaftMemberDataLossState, RaftMembershipChange,
 };
-use crate::gate::{RaftProposalRejection, RaftProposalSequencer};
+use crate::gate::{RaftProposalIndexAssigner, RaftProposalRejection};
 use crate::message::{APPEND_BYTES, RaftPeerMessage, RaftPeerMessageType};
 use crate::storage::RaftStorage;
 
@@ -243,7 +243,7 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     id: u64,
     raw_node: RawNode<RaftStorage<L>>,
     hard_state_store: F,
-    proposal_sequencer: Arc<RaftProposalSequencer>,
+    proposal_sequencer: Arc<RaftProposalIndexAssigner>,
     pending_actions: RaftPendingActions,
     preferred_leader: Option<u64>,
     election_timeout: Duration,
@@ -321,7 +321,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         saved: Option<HardState>,
         log: L,
         mut hard_state_store: F,
-        gate: Arc<RaftProposalSequencer>,
+        gate: Arc<RaftProposalIndexAssigner>,
     ) -> Result<Self, RaftMemberError> {
         let base = log.base();
         let mut hard = match saved {

@@ -79,7 +79,7 @@ impl RaftPeerMessageType {
 /// Where the log of a follower begins again: the base of the leader's log, and the configuration
 /// there.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RaftSnapshot {
+pub struct RaftSnapshotMetadata {
     /// The point before the leader's first entry.
     pub compaction_point: RaftLogCompactionPoint,
     /// The configuration in force there.
@@ -126,7 +126,7 @@ pub struct RaftPeerMessage {
     /// The receiver sends this back unchanged. It has at most [`MAX_CONTEXT`] bytes.
     pub context: Vec<u8>,
     /// Only in a message of the type [`RaftPeerMessageType::Snapshot`].
-    pub snapshot: Option<Box<RaftSnapshot>>,
+    pub snapshot: Option<Box<RaftSnapshotMetadata>>,
     /// The entries, without gaps, from `index + 1` on.
     pub entries: Vec<RaftEntryDescriptor>,
 }
@@ -250,7 +250,7 @@ impl RaftPeerMessage {
                 phy_offset: r.u64()?,
             };
             let membership = Membership::take(&mut r)?;
-            m.snapshot = Some(Box::new(RaftSnapshot {
+            m.snapshot = Some(Box::new(RaftSnapshotMetadata {
                 compaction_point: base,
                 membership,
             }));
@@ -330,7 +330,7 @@ mod tests {
         );
         let mut m = RaftPeerMessage::new(RaftPeerMessageType::Snapshot, 1, 2);
         m.term = 4;
-        m.snapshot = Some(Box::new(RaftSnapshot {
+        m.snapshot = Some(Box::new(RaftSnapshotMetadata {
             compaction_point: RaftLogCompactionPoint {
                 index: 9,
                 term: 3,

@@ -139,20 +139,20 @@ fn connection_builder() -> hyper::server::conn::http1::Builder {
 
 /// A running HTTP server. Dropping it stops it.
 #[derive(Debug)]
-pub struct HealthProbeServer {
+pub struct HealthAndMetricsHttpServer {
     address: SocketAddr,
     shutdown: CancellationToken,
     thread: Option<JoinHandle>,
 }
 
-impl HealthProbeServer {
+impl HealthAndMetricsHttpServer {
     /// The address on which it listens, with the real port if port 0 was requested.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 }
 
-impl Drop for HealthProbeServer {
+impl Drop for HealthAndMetricsHttpServer {
     fn drop(&mut self) {
         self.shutdown.cancel();
         if let Some(thread) = self.thread.take() {
@@ -167,7 +167,10 @@ impl Drop for HealthProbeServer {
 /// # Errors
 ///
 /// If the address cannot be bound or the thread cannot be started.
-pub fn serve(address: SocketAddr, health: Arc<dyn HealthCheck>) -> io::Result<HealthProbeServer> {
+pub fn serve(
+    address: SocketAddr,
+    health: Arc<dyn HealthCheck>,
+) -> io::Result<HealthAndMetricsHttpServer> {
     let (listener, address) = listen::bind(address)?;
     start(listener, address, health, false)
 }
@@ -178,7 +181,7 @@ pub fn serve(address: SocketAddr, health: Arc<dyn HealthCheck>) -> io::Result<He
 pub fn serve_on_default_port(
     address: SocketAddr,
     health: Arc<dyn HealthCheck>,
-) -> Option<HealthProbeServer> {
+) -> Option<HealthAndMetricsHttpServer> {
     let started = listen::bind_if_free(address)
         .and_then(|(listener, address)| start(listener, address, health, true));
     started
@@ -196,7 +199,7 @@ fn start(
     address: SocketAddr,
     health: Arc<dyn HealthCheck>,
     gives_way: bool,
-) -> io::Result<HealthProbeServer> {
+) -> io::Result<HealthAndMetricsHttpServer> {
     let runtime = runtime::task::current_thread_runtime()?;
     let shutdown = CancellationToken::new();
     let stop = shutdown.clone();
@@ -209,7 +212,7 @@ fn start(
         });
         runtime.shutdown_timeout(METRICS_SHUTDOWN_TIMEOUT);
     })?;
-    Ok(HealthProbeServer {
+    Ok(HealthAndMetricsHttpServer {
         address,
         shutdown,
         thread: Some(thread),

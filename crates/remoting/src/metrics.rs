@@ -50,7 +50,7 @@ impl MetricsPage {
     where
         V: EncodeGaugeValue + Debug + Send + Sync + 'static,
     {
-        self.0.register(name, help, GaugeSeries(rows));
+        self.0.register(name, help, GaugeFamilySnapshot(rows));
     }
 
     /// Adds a value that only grows.
@@ -73,7 +73,7 @@ impl MetricsPage {
     /// of all values.
     pub fn histogram(&mut self, name: &str, help: &str, buckets: Vec<(f64, u64)>, sum: f64) {
         self.0
-            .register(name, help, HistogramBuckets { buckets, sum });
+            .register(name, help, HistogramSnapshot { buckets, sum });
     }
 
     /// Adds a metric that is kept between two responses.
@@ -142,9 +142,9 @@ impl RequestsByCodeCounter {
 }
 
 #[derive(Debug)]
-struct GaugeSeries<V>(Vec<(MetricLabels, V)>);
+struct GaugeFamilySnapshot<V>(Vec<(MetricLabels, V)>);
 
-impl<V: EncodeGaugeValue> EncodeMetric for GaugeSeries<V> {
+impl<V: EncodeGaugeValue> EncodeMetric for GaugeFamilySnapshot<V> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|(labels, value)| {
             if labels.is_empty() {
@@ -179,12 +179,12 @@ impl<V: EncodeCounterValue> EncodeMetric for CounterSeries<V> {
 }
 
 #[derive(Debug)]
-struct HistogramBuckets {
+struct HistogramSnapshot {
     buckets: Vec<(f64, u64)>,
     sum: f64,
 }
 
-impl EncodeMetric for HistogramBuckets {
+impl EncodeMetric for HistogramSnapshot {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         let count = self.buckets.iter().map(|(_, count)| count).sum();
         encoder.encode_histogram::<NoLabelSet>(self.sum, count, &self.buckets, None)

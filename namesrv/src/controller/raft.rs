@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_raft::entry::{Membership, RaftEntryKind, RaftEntryLog as _};
-use broker_raft::gate::RaftProposalSequencer;
+use broker_raft::gate::RaftProposalIndexAssigner;
 use broker_raft::member::{
     LEADERLESS_ELECTION_TICKS, RaftMember, RaftMemberError, RaftRole, RaftSettings, TICK_MS,
     ticks_in,
@@ -60,7 +60,7 @@ pub(super) struct ControllerRaftDriver {
     /// The queue of each other peer.
     outbox_by_peer_id: BTreeMap<u64, mpsc::Sender<Bytes>>,
     member: RaftMember<ControllerRaftLog, HardStateFile>,
-    proposal_sequencer: Arc<RaftProposalSequencer>,
+    proposal_sequencer: Arc<RaftProposalIndexAssigner>,
     /// Ticks since the last message of the leader.
     leader_silent_ticks: u64,
 }
@@ -73,7 +73,7 @@ impl ControllerRaftDriver {
     ) -> Result<Self, ControllerRaftDriverError> {
         let (log, file, saved) = log::open(&settings.directory, settings.identity())?;
         // Only one entry is in flight, so the gate needs no limit.
-        let gate = Arc::new(RaftProposalSequencer::new(u64::MAX));
+        let gate = Arc::new(RaftProposalIndexAssigner::new(u64::MAX));
         let raft = RaftSettings {
             id: settings.raft_id,
             // Addresses always come from the configuration.

@@ -313,7 +313,7 @@ fn a_whole_table_in_parts_deletes_what_lies_between_their_names() {
     let part = |after: Option<&str>, up_to: Option<&str>, topics: &[&str], version: i64| {
         let mut part = broker("a", 0, "1:1", topics).version(version);
         part.0.topics.retain(|t, _| topics.contains(&t.as_str()));
-        part.0.covered_topic_name_range = Some(TopicNameRange {
+        part.0.covered_topic_name_range = Some(RegistrationTopicNameRange {
             after: after.map(str::to_owned),
             up_to: up_to.map(str::to_owned),
         });

@@ -96,7 +96,7 @@ pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
 
 /// What is known about the backup of one broker of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReplicaBackupCandidate {
+pub struct RestoreCandidateFreshness {
     /// The end of its log.
     pub end_phy_offset: u64,
     /// The version of its file of users. A slave copies this file some seconds after the log, and a
@@ -108,7 +108,7 @@ pub struct ReplicaBackupCandidate {
 
 /// Chooses between the backups of all brokers of a group: the one with most of the log, and then
 /// with the newest users and offsets. Positions in the log mean the same in all of them.
-pub fn most_complete(candidates: &[ReplicaBackupCandidate]) -> Option<usize> {
+pub fn most_complete(candidates: &[RestoreCandidateFreshness]) -> Option<usize> {
     candidates
         .iter()
         .enumerate()
@@ -258,12 +258,12 @@ mod tests {
 
     #[test]
     fn the_longest_log_of_a_group_wins() {
-        let of = |end_phy_offset, time_ms| ReplicaBackupCandidate {
+        let of = |end_phy_offset, time_ms| RestoreCandidateFreshness {
             end_phy_offset,
             consumer_offsets_time_ms: time_ms,
             users_file_version: 0,
         };
-        let master = ReplicaBackupCandidate {
+        let master = RestoreCandidateFreshness {
             users_file_version: 1,
             ..of(7, 3)
         };

@@ -190,7 +190,7 @@ pub async fn most_complete(
     for member in members {
         match find(&member, point).await {
             Ok((state, log)) => {
-                candidates.push(plan::ReplicaBackupCandidate {
+                candidates.push(plan::RestoreCandidateFreshness {
                     end_phy_offset: log.end_phy_offset,
                     users_file_version: users_version(&member, &state).await?,
                     consumer_offsets_time_ms: state.time,

@@ -82,7 +82,7 @@ impl S3Settings {
         if self.0.contains_key("AWS_ACCESS_KEY_ID") {
             return Ok(client);
         }
-        let provider = IamRoleCredentialProvider(Arc::clone(client.credentials()));
+        let provider = ErrorTaggingCredentialProvider(Arc::clone(client.credentials()));
         builder.with_credentials(Arc::new(provider)).build()
     }
 }
@@ -94,10 +94,10 @@ pub(crate) struct MissingS3Credentials(#[source] pub(crate) object_store::Error)
 
 /// Marks the errors of the library's provider, which have the same type as those of S3.
 #[derive(Debug)]
-struct IamRoleCredentialProvider(AwsCredentialProvider);
+struct ErrorTaggingCredentialProvider(AwsCredentialProvider);
 
 #[async_trait::async_trait]
-impl CredentialProvider for IamRoleCredentialProvider {
+impl CredentialProvider for ErrorTaggingCredentialProvider {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {

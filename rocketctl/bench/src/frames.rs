@@ -46,7 +46,7 @@ const SUSPEND: u32 = 2;
 
 /// How a pull reads its queue.
 #[derive(Default)]
-pub(crate) struct BenchPullOptions<'a> {
+pub(crate) struct PullFilterAndLongPollTimeout<'a> {
     /// An SQL92 expression without characters that JSON escapes.
     pub(crate) filter: Option<&'a str>,
     /// How long the broker waits for a message.
@@ -146,7 +146,7 @@ impl BenchRequestTemplate {
         queue: u32,
         slot: u32,
         count: u32,
-        by: &BenchPullOptions<'_>,
+        by: &PullFilterAndLongPollTimeout<'_>,
     ) -> Self {
         let (kind, subscription) = match by.filter {
             Some(expression) => ("SQL92", expression),
@@ -543,7 +543,7 @@ mod tests {
 
     #[test]
     fn a_pull_can_filter_and_wait() {
-        let by = BenchPullOptions {
+        let by = PullFilterAndLongPollTimeout {
             filter: Some("a = 7"),
             long_poll_timeout_ms: 5_000,
         };
@@ -558,7 +558,13 @@ mod tests {
     #[test]
     fn a_pull_frame_carries_its_offset() {
         let (header, body) = parsed(
-            &mut BenchRequestTemplate::pull("T", 1, 0, 32, &BenchPullOptions::default()),
+            &mut BenchRequestTemplate::pull(
+                "T",
+                1,
+                0,
+                32,
+                &PullFilterAndLongPollTimeout::default(),
+            ),
             0,
             98765,
         );

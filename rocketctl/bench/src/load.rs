@@ -23,7 +23,8 @@ use serde::Serialize;
 
 pub use crate::frames::NUMBER;
 use crate::frames::{
-    BenchPullOptions, BenchRequestTemplate, BenchResponseView, acknowledge, end_transaction,
+    BenchRequestTemplate, BenchResponseView, PullFilterAndLongPollTimeout, acknowledge,
+    end_transaction,
 };
 use crate::process;
 use crate::socket::{self, NonBlockingSocket};
@@ -146,7 +147,7 @@ pub fn waiting_pulls(
 ) -> Result<TcpStream> {
     let mut stream = TcpStream::connect(broker)?;
     let mut requests = Vec::new();
-    let waiting = BenchPullOptions {
+    let waiting = PullFilterAndLongPollTimeout {
         filter: None,
         long_poll_timeout_ms: wait.as_millis() as u64,
     };
@@ -154,12 +155,14 @@ pub fn waiting_pulls(
         BenchRequestTemplate::pull(topic, queue, queue, 32, &waiting).write(0, 0, 0, &mut requests);
     }
     // This one is answered at once, and a connection's requests are served in their order.
-    BenchRequestTemplate::pull(topic, 0, queues, 32, &BenchPullOptions::default()).write(
+    BenchRequestTemplate::pull(
+        topic,
         0,
-        0,
-        0,
-        &mut requests,
-    );
+        queues,
+        32,
+        &PullFilterAndLongPollTimeout::default(),
+    )
+    .write(0, 0, 0, &mut requests);
     stream.write_all(&requests)?;
     let mut responses = Vec::new();
     loop {
@@ -320,7 +323,7 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
                         BenchRequestTemplate::send(&load.topic, queue, slot, &body)
                     }
                     BenchWorkloadKind::Pull { count } => {
-                        let by = BenchPullOptions {
+                        let by = PullFilterAndLongPollTimeout {
                             filter: load.filter.as_deref(),
                             long_poll_timeout_ms: 0,
                         };

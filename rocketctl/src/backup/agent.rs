@@ -63,7 +63,7 @@ const MAX_CONNECTIONS: usize = 64;
 /// What a request asks for: `PUT /backups/NAME?id=…&keepSeconds=…`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct NamedBackupParams {
+struct CreateBackupQueryParams {
     /// Who asks. The same request again gets the same backup.
     id: String,
     /// How long the backup is kept. Default: for ever.
@@ -73,7 +73,7 @@ struct NamedBackupParams {
 /// The response to such a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct NamedBackupResponse {
+pub(crate) struct CreateNamedBackupResponse {
     /// The backup, when it is made.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) backup: Option<NamedBackup>,
@@ -115,7 +115,7 @@ struct BackupAgentStatus {
 /// A backup with a name that somebody asks for.
 #[derive(Debug)]
 struct NamedBackupRequestState {
-    request: NamedBackupParams,
+    request: CreateBackupQueryParams,
     requested_at: Instant,
     result: Option<NamedBackup>,
     /// Another backup has the name, so this one gets none.
@@ -173,7 +173,11 @@ impl SharedBackupAgentState {
             })
     }
 
-    fn request_backup(&self, name: &str, wish: NamedBackupParams) -> Option<NamedBackupResponse> {
+    fn request_backup(
+        &self,
+        name: &str,
+        wish: CreateBackupQueryParams,
+    ) -> Option<CreateNamedBackupResponse> {
         let mut known = self.status.lock();
         let error = known.error.clone();
         if let Some(asked) = known.named_backups.get(name)
@@ -186,7 +190,7 @@ impl SharedBackupAgentState {
                 )
             };
             let error = asked.is_name_taken.then(taken).or(error);
-            return Some(NamedBackupResponse { backup, error });
+            return Some(CreateNamedBackupResponse { backup, error });
         }
         if known.named_backups.len() >= MAX_NAMES {
             known
@@ -204,11 +208,11 @@ impl SharedBackupAgentState {
         };
         known.named_backups.insert(name.to_owned(), asked);
         self.backup_requested.notify_one();
-        Some(NamedBackupResponse::default())
+        Some(CreateNamedBackupResponse::default())
     }
 
     /// The names that wait for a backup, each with the time until it may begin.
-    fn pending_requests(&self) -> Vec<(String, NamedBackupParams, Duration)> {
+    fn pending_requests(&self) -> Vec<(String, CreateBackupQueryParams, Duration)> {
         let known = self.status.lock();
         known
             .named_backups
@@ -556,14 +560,14 @@ mod tests {
     #[test]
     fn a_name_is_asked_for_once_by_each_id() {
         let shared = SharedBackupAgentState::default();
-        let wish = |id: &str| NamedBackupParams {
+        let wish = |id: &str| CreateBackupQueryParams {
             id: id.to_owned(),
             keep_seconds: None,
         };
         for _ in 0..2 {
             assert_eq!(
                 shared.request_backup("a", wish("1")),
-                Some(NamedBackupResponse::default())
+                Some(CreateNamedBackupResponse::default())
             );
             let open = shared.pending_requests();
             assert_eq!(

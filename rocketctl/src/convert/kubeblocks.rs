@@ -8,7 +8,7 @@ use config::properties::Properties;
 use serde_json::{Map, Value, json};
 
 use super::{
-    ConvertedRocketClusterManifest, LegacyClusterToConvert, MasterElectionMode, add, name_of,
+    ConvertedRocketClusterManifest, LegacyClusterToConvert, MasterElectionBackend, add, name_of,
     number, pod_settings, storage,
 };
 
@@ -97,7 +97,7 @@ fn convert_cluster(
         Value::Null
     });
     if is_on(&extra, template, "ENABLE_DLEDGER") {
-        old.election = MasterElectionMode::DLedger;
+        old.election = MasterElectionBackend::DLedger;
     }
     let mut new = old.spec();
     // Names that are not valid for an object are changed, but clients know the cluster by this one.

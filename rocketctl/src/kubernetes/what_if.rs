@@ -23,7 +23,7 @@ use crate::client::block_on;
 use crate::output::{OutputFormat, TextTable, print};
 
 #[derive(Serialize)]
-struct WhatIfFailureReport {
+struct PredictedFailureImpactReport {
     #[serde(flatten)]
     prediction: LossPrediction,
     /// `None` if a master could not be asked.
@@ -53,7 +53,7 @@ pub(super) fn run(
             None
         }
     };
-    let report = WhatIfFailureReport { prediction, topics };
+    let report = PredictedFailureImpactReport { prediction, topics };
     output.show(&report, || print(&text(&report, lost)))
 }
 
@@ -93,7 +93,7 @@ fn read_topics(
     Ok(topics)
 }
 
-fn text(report: &WhatIfFailureReport, lost: &FailureDomain) -> String {
+fn text(report: &PredictedFailureImpactReport, lost: &FailureDomain) -> String {
     let prediction = &report.prediction;
     let mut out = format!("{lost} has {}\n", prediction.lost_pods.join(", "));
     out += &match prediction.name_servers {
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_prediction_in_words() {
-        let report = WhatIfFailureReport {
+        let report = PredictedFailureImpactReport {
             prediction: LossPrediction {
                 lost_pods: vec!["demo-broker-0-0".to_owned()],
                 name_servers: 2,

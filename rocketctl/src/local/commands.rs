@@ -565,20 +565,20 @@ struct LocalPodProgressPrinter {
     silent: bool,
     /// The cluster runs in the background.
     detached: bool,
-    last_printed: BTreeMap<String, LocalPodProgress>,
+    last_printed: BTreeMap<String, LocalPodStatusSummary>,
     last_summarized_revision: u64,
     last_printed_scale_in_reason: Option<String>,
 }
 
 #[derive(Default)]
-struct LocalPodProgress {
+struct LocalPodStatusSummary {
     phase: Option<LocalPodPhase>,
     revision: u64,
     restarts: u32,
     message: String,
 }
 
-impl LocalPodProgress {
+impl LocalPodStatusSummary {
     fn of(pod: &LocalPodState) -> Self {
         Self {
             phase: Some(pod.phase),
@@ -609,7 +609,7 @@ impl LocalPodProgressPrinter {
         for pod in &state.pods {
             progress
                 .last_printed
-                .insert(pod.name.clone(), LocalPodProgress::of(pod));
+                .insert(pod.name.clone(), LocalPodStatusSummary::of(pod));
         }
         progress
     }

@@ -23,7 +23,7 @@ use operator_core::validate::{PasswordRotation, ValidatedTlsSpec};
 pub(crate) use self::backup::LocalHelperContainerSpec;
 use crate::state::ConfiguredBrokerRole;
 use crate::state::network::{
-    FIRST_BROKER, FIRST_NAME_SERVER, LocalClusterLoopbackNetwork, LocalPodAddresses,
+    FIRST_BROKER, FIRST_NAME_SERVER, LocalClusterLoopbackNetwork, LocalPodAddressAllocator,
 };
 use crate::state::secrets::{self, KubeSecretsByName};
 
@@ -138,7 +138,7 @@ struct LocalPodWithAddress<'a> {
 pub(crate) fn plan(
     objects: &DesiredKubeObjects,
     secrets: &KubeSecretsByName,
-    addresses: &mut LocalPodAddresses,
+    addresses: &mut LocalPodAddressAllocator,
     directory: &Path,
 ) -> Result<LocalClusterPlan> {
     let mut placed = Vec::new();
@@ -253,7 +253,7 @@ fn container<'a>(pod: &LocalPodWithAddress<'a>) -> Result<&'a Container> {
 fn port_named(
     container: &Container,
     name: &str,
-    addresses: &LocalPodAddresses,
+    addresses: &LocalPodAddressAllocator,
     place: u8,
 ) -> Result<(u16, u16)> {
     let ports = container.ports.as_deref().unwrap_or_default();
@@ -283,7 +283,7 @@ fn configured_role(config: &Properties) -> ConfiguredBrokerRole {
 fn local_address(
     target: &str,
     placed: &[LocalPodWithAddress<'_>],
-    addresses: &LocalPodAddresses,
+    addresses: &LocalPodAddressAllocator,
 ) -> Result<SocketAddr> {
     let (host, port) = target.rsplit_once(':').context("no port")?;
     let port: i32 = port.parse().context("its port is not a number")?;
@@ -326,7 +326,7 @@ fn peer_list(members: &BTreeMap<String, String>) -> String {
 fn local_members(
     peers: &str,
     placed: &[LocalPodWithAddress<'_>],
-    addresses: &LocalPodAddresses,
+    addresses: &LocalPodAddressAllocator,
 ) -> Result<BTreeMap<String, String>> {
     let mut members = members_of(peers)?;
     for target in members.values_mut() {
@@ -340,7 +340,7 @@ fn make_pod(
     all_pods: &[LocalPodWithAddress<'_>],
     objects: &DesiredKubeObjects,
     secrets: &KubeSecretsByName,
-    addresses: &LocalPodAddresses,
+    addresses: &LocalPodAddressAllocator,
     directory: &Path,
     name_servers: &[SocketAddr],
 ) -> Result<LocalPodSpec> {
@@ -722,7 +722,7 @@ mod tests {
         plan(
             &operator_core::build::build(&manifest.cluster),
             &KubeSecretsByName::new(),
-            &mut LocalPodAddresses::new(network),
+            &mut LocalPodAddressAllocator::new(network),
             Path::new("/x/demo"),
         )
         .unwrap()
@@ -858,8 +858,9 @@ mod tests {
 
     #[test]
     fn a_name_that_is_no_pod_of_the_cluster_is_told() {
-        let addresses =
-            LocalPodAddresses::new(LocalClusterLoopbackNetwork::Shared { first_port: 20_000 });
+        let addresses = LocalPodAddressAllocator::new(LocalClusterLoopbackNetwork::Shared {
+            first_port: 20_000,
+        });
         for (wrong, why) in [
             ("n0-nobody:10911", "there is no such pod"),
             ("n0-nobody:x", "its port is not a number"),

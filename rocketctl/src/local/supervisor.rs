@@ -20,7 +20,7 @@ use super::plan::{self, LocalPodProgramKind, LocalPodSpec};
 use super::pod::{DesiredLocalPodState, supervise};
 use super::status_store::LocalClusterStateStore;
 use crate::manifest::{self, ClusterManifest};
-use crate::state::network::{self, LocalPodAddresses};
+use crate::state::network::{self, LocalPodAddressAllocator};
 use crate::state::{
     ConfiguredBrokerRole, LocalClusterDir, LocalClusterPhase, LocalClusterState,
     LocalClustersRootDir, LocalPodPhase, LocalPodState, LocalSupervisorFileLock, secrets,
@@ -71,7 +71,7 @@ pub(crate) struct LocalClusterSupervisor {
 pub(super) fn check(
     directory: &LocalClusterDir,
     manifest: &ClusterManifest,
-    addresses: &LocalPodAddresses,
+    addresses: &LocalPodAddressAllocator,
 ) -> Result<()> {
     let (path, cluster) = (&directory.path, &manifest.cluster);
     let now = jiff::Timestamp::now().as_second();
@@ -97,7 +97,7 @@ pub(crate) fn prepare(
                 directory.namespace,
                 directory.name
             );
-            LocalPodAddresses::new(network::choose(
+            LocalPodAddressAllocator::new(network::choose(
                 &seed,
                 &root.networks(),
                 many,
@@ -178,7 +178,7 @@ impl LocalClusterSupervisor {
         read().map_err(|error| self.report_failure(&error)).ok()
     }
 
-    fn addresses(&self) -> Result<LocalPodAddresses> {
+    fn addresses(&self) -> Result<LocalPodAddressAllocator> {
         self.directory
             .addresses()?
             .context("addresses.json is missing")

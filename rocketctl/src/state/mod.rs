@@ -19,7 +19,7 @@ use operator_core::validate::{BrokerGroupCloseReason, FailoverSettings, Migratio
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use self::network::{LocalClusterLoopbackNetwork, LocalPodAddresses};
+use self::network::{LocalClusterLoopbackNetwork, LocalPodAddressAllocator};
 use self::secrets::LocalClusterCredentials;
 
 /// This variable is set for every pod's process. The process then ends with its supervisor, and
@@ -182,7 +182,7 @@ impl LocalClusterDir {
         self.replace("migration.json", &serde_json::to_vec(&migration)?)
     }
 
-    pub(crate) fn addresses(&self) -> Result<Option<LocalPodAddresses>> {
+    pub(crate) fn addresses(&self) -> Result<Option<LocalPodAddressAllocator>> {
         self.read_json("addresses.json")
     }
 
@@ -197,7 +197,7 @@ impl LocalClusterDir {
         }
     }
 
-    pub(crate) fn write_addresses(&self, addresses: &LocalPodAddresses) -> Result<()> {
+    pub(crate) fn write_addresses(&self, addresses: &LocalPodAddressAllocator) -> Result<()> {
         self.replace("addresses.json", &serde_json::to_vec_pretty(addresses)?)
     }
 

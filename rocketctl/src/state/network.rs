@@ -35,13 +35,13 @@ pub(crate) enum LocalClusterLoopbackNetwork {
 /// The place of each pod in the network, which never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct LocalPodAddresses {
+pub(crate) struct LocalPodAddressAllocator {
     pub(crate) network: LocalClusterLoopbackNetwork,
     #[serde(rename = "places")]
     pub(crate) network_slots: BTreeMap<String, u8>,
 }
 
-impl LocalPodAddresses {
+impl LocalPodAddressAllocator {
     pub(crate) fn new(network: LocalClusterLoopbackNetwork) -> Self {
         Self {
             network,
@@ -114,7 +114,7 @@ pub(crate) fn choose(
                 (FIRST_NAME_SERVER, first_port + 100),
             ],
         };
-        let addresses = LocalPodAddresses::new(*network);
+        let addresses = LocalPodAddressAllocator::new(*network);
         !taken.contains(network)
             && probes
                 .iter()
@@ -182,7 +182,7 @@ mod tests {
             network,
             LocalClusterLoopbackNetwork::Shared { first_port: 22_000 }
         );
-        let addresses = LocalPodAddresses::new(network);
+        let addresses = LocalPodAddressAllocator::new(network);
         assert_eq!(addresses.ip(3), IpAddr::from(Ipv4Addr::LOCALHOST));
         assert_eq!(addresses.port(1, 0, 9876), 22_000);
         assert_eq!(addresses.port(3, 2, 10_912), 22_022);
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_pod_keeps_its_place() {
-        let mut addresses = LocalPodAddresses::new(LocalClusterLoopbackNetwork::Own {
+        let mut addresses = LocalPodAddressAllocator::new(LocalClusterLoopbackNetwork::Own {
             second: 9,
             third: 8,
         });

@@ -16,13 +16,13 @@ const BACKLOG_TIME: Duration = Duration::from_secs(1);
 pub struct RequestForwardingState {
     /// Each request without a response has a clone.
     in_flight_counter: Arc<()>,
-    activity: Mutex<RequestForwardingTimestamps>,
+    activity: Mutex<ForwardingActivityAndDeadlines>,
     is_closed: watch::Sender<bool>,
     has_no_successor_master: AtomicBool,
 }
 
 #[derive(Debug, Default)]
-struct RequestForwardingTimestamps {
+struct ForwardingActivityAndDeadlines {
     last_request_at: Option<Instant>,
     /// Without a tick before this time, the process was frozen.
     process_pause_deadline: Option<Instant>,

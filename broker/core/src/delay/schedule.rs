@@ -139,7 +139,7 @@ struct DelayLevelProgress {
 struct DelayLevelWorker {
     schedule: Arc<ScheduleMessageService>,
     destination: DueMessageDestination,
-    state: DelayLevelWorkerState,
+    state: ScheduleMessageWorkerState,
 }
 
 impl Service for DelayLevelWorker {
@@ -158,7 +158,7 @@ impl Service for DelayLevelWorker {
 
 /// What the thread keeps between two calls of [`ScheduleMessageService::step`].
 #[derive(Debug, Default)]
-struct DelayLevelWorkerState {
+struct ScheduleMessageWorkerState {
     /// While the clock is in a level's range, its first message is not due, or the level pauses
     /// after a failure.
     idle_period_by_level: BTreeMap<i32, Range<i64>>,
@@ -263,7 +263,7 @@ impl ScheduleMessageService {
         DelayLevelWorker {
             schedule: Arc::clone(self),
             destination,
-            state: DelayLevelWorkerState::default(),
+            state: ScheduleMessageWorkerState::default(),
         }
     }
 
@@ -467,10 +467,10 @@ impl ScheduleMessageService {
     /// Delivers a batch of each level and saves the offsets.
     fn step(
         &self,
-        work: &mut DelayLevelWorkerState,
+        work: &mut ScheduleMessageWorkerState,
         target: &DueMessageDestination,
     ) -> ServiceNextStepSchedule {
-        let DelayLevelWorkerState {
+        let ScheduleMessageWorkerState {
             idle_period_by_level,
             clock_rollbacks,
             next_persist_at: persist_at,

@@ -98,12 +98,12 @@ struct TimerWorkerPendingInputs {
     /// A part of the log that should be deleted but contains waiting messages.
     expiring_commit_log_range: Option<Range<u64>>,
     /// Where the timer topic and the log ended before this master accepted its first message.
-    end_offsets_at_promotion: Option<TimerTopicEndOffsets>,
+    end_offsets_at_promotion: Option<TimerQueueAndCommitLogEndOffsets>,
 }
 
 /// The end of the timer topic and of the log.
 #[derive(Debug, Clone, Copy)]
-struct TimerTopicEndOffsets {
+struct TimerQueueAndCommitLogEndOffsets {
     queue_offset: i64,
     phy_offset: u64,
 }
@@ -240,7 +240,7 @@ impl TimerMessageService {
     /// master accepts its first message; otherwise that message could count as delivered.
     pub fn correct_offset(&self) {
         let queue = self.store.find_queue(TIMER_TOPIC, 0);
-        let end = TimerTopicEndOffsets {
+        let end = TimerQueueAndCommitLogEndOffsets {
             queue_offset: queue.map_or(0, |queue| queue.end_offset()),
             phy_offset: self.store.appended_offset(),
         };
@@ -912,7 +912,7 @@ impl TimerMessageService {
         records: &[(TimerRecordKind, &'a [u8])],
         now: i64,
     ) -> Result<Vec<DueDelayedMessage<'a>>, ReadError> {
-        let mut cancellations = TimerCancellations::default();
+        let mut cancellations = RecalledOrSupersededTimers::default();
         let mut messages = Vec::with_capacity(records.len());
         for (kind, record) in records {
             match MessageRecordView::parse(record) {
@@ -1011,7 +1011,7 @@ impl TimerMessageService {
     }
 
     /// Finds the messages of a slot that must not be delivered: recalled messages and old copies.
-    fn read_cancellations(&self, slot: &mut TimerSlot) -> Result<(), ReadError> {
+    fn read_cancellations(&self, slot: &mut TimerMessagesDueAtSameTime) -> Result<(), ReadError> {
         self.for_each_record(slot.unread_cancellation_entries.iter(), |record| {
             slot.cancellations.add(record.properties);
         })?;
@@ -1023,7 +1023,7 @@ impl TimerMessageService {
         due_ms: i64,
         units: Vec<TimerIndexEntry>,
         progress: &TimerDeliveryProgress,
-    ) -> TimerSlot {
+    ) -> TimerMessagesDueAtSameTime {
         let has_rolled = units
             .iter()
             .any(|unit| unit.kind == TimerRecordKind::Rolled);
@@ -1033,11 +1033,11 @@ impl TimerMessageService {
         let is_open = |unit: &TimerIndexEntry| {
             unit.kind != TimerRecordKind::Delete && !progress.is_delivered(due_ms, unit.phy_offset)
         };
-        TimerSlot {
+        TimerMessagesDueAtSameTime {
             due_ms,
             entries: units.into_iter().filter(is_open).collect(),
             delivered_count: 0,
-            cancellations: TimerCancellations::default(),
+            cancellations: RecalledOrSupersededTimers::default(),
             unread_cancellation_entries: unread_cancellations,
         }
     }
@@ -1045,7 +1045,7 @@ impl TimerMessageService {
     /// Delivers the next `count` messages of a slot. `progress` includes them.
     fn deliver_batch(
         &self,
-        slot: &TimerSlot,
+        slot: &TimerMessagesDueAtSameTime,
         count: usize,
         now: i64,
         progress: &DelayedDeliveryProgress,
@@ -1286,11 +1286,11 @@ fn roll_times(properties: &[u8]) -> i64 {
 }
 
 /// Messages that are due at the same time, in the order in which they were sent.
-struct TimerSlot {
+struct TimerMessagesDueAtSameTime {
     due_ms: i64,
     entries: Vec<TimerIndexEntry>,
     delivered_count: usize,
-    cancellations: TimerCancellations,
+    cancellations: RecalledOrSupersededTimers,
     unread_cancellation_entries: Vec<TimerIndexEntry>,
 }
 
@@ -1299,14 +1299,14 @@ type TimerMessageKey = (Vec<u8>, Vec<u8>);
 
 /// The messages of a slot that are not delivered. A record cancels only messages of its own topic.
 #[derive(Default)]
-struct TimerCancellations {
+struct RecalledOrSupersededTimers {
     recalled: HashSet<TimerMessageKey>,
     /// The highest `TIMER_ROLL_TIMES` of each message. Upstream copies a message that waits for a
     /// long time; only the last copy is delivered.
     max_roll_times_by_message: HashMap<TimerMessageKey, i64>,
 }
 
-impl TimerCancellations {
+impl RecalledOrSupersededTimers {
     fn key(properties: &[u8], name: &str) -> Option<TimerMessageKey> {
         let value = |name| find_property(properties, name).map(<[u8]>::to_vec);
         Some((value(property::REAL_TOPIC)?, value(name)?))
@@ -1355,7 +1355,7 @@ struct TimerWorkerState {
     /// Offset and position of the last record in the index. If another record has this offset, the
     /// log was truncated.
     last_indexed_record: Option<(i64, u64)>,
-    current_slot: Option<TimerSlot>,
+    current_slot: Option<TimerMessagesDueAtSameTime>,
     /// Progress that counts when the log is visible up to the given position.
     unconfirmed_progress: VecDeque<(u64, TimerDeliveryProgress)>,
     confirmed_progress: (u64, TimerDeliveryProgress),
@@ -1406,7 +1406,7 @@ impl TimerWorkerState {
     }
 
     /// Corrects progress that belongs to a longer log than this one.
-    fn rewind_to(&mut self, end: TimerTopicEndOffsets) {
+    fn rewind_to(&mut self, end: TimerQueueAndCommitLogEndOffsets) {
         let offset = self.progress.queue_offset.max(self.indexed_queue_offset);
         if offset > end.queue_offset {
             tracing::warn!(
@@ -1466,7 +1466,7 @@ mod tests {
         ] {
             let mut record = message("A");
             set_property(&mut record, name, value.as_bytes());
-            let mut cancellations = TimerCancellations::default();
+            let mut cancellations = RecalledOrSupersededTimers::default();
             cancellations.add(&record);
             assert!(cancellations.covers(&message("A")), "{name}={value}");
             assert!(!cancellations.covers(&message("B")), "{name}={value}");

@@ -58,7 +58,7 @@ fn waiting_name(parent: &str, client: &str) -> String {
 /// What a client has to do with a lite topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-enum LiteSubscriptionState {
+enum LiteTopicSubscriberStatus {
     Subscribed,
     /// Another client has taken it over, and this one may not know that yet.
     Evicted,
@@ -72,14 +72,14 @@ pub(crate) struct LiteSubscriptionStateLogRow {
     parent: String,
     group: String,
     client: String,
-    state: LiteSubscriptionState,
+    state: LiteTopicSubscriberStatus,
     lite_topics: Vec<String>,
 }
 
 impl LiteSubscriptionStateLogRow {
     fn all(
         key: LiteClientKey<'_>,
-        state: LiteSubscriptionState,
+        state: LiteTopicSubscriberStatus,
         names: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> Vec<Self> {
         let names: Vec<String> = names.into_iter().map(|name| name.as_ref().into()).collect();
@@ -343,12 +343,12 @@ impl LiteSubscriptionTableInner {
         for name in &row.lite_topics {
             let known = group.client_ids_by_lite_topic.get_key_value(name.as_str());
             let name = known.map_or_else(|| name.as_str().into(), |(name, _)| Arc::clone(name));
-            if row.state == LiteSubscriptionState::Evicted {
+            if row.state == LiteTopicSubscriberStatus::Evicted {
                 self.eviction_count += usize::from(client.evicted_topics.insert(Arc::clone(&name)));
             } else {
                 self.eviction_count -= usize::from(client.evicted_topics.remove(&name));
             }
-            if row.state == LiteSubscriptionState::Subscribed {
+            if row.state == LiteTopicSubscriberStatus::Subscribed {
                 if client.subscribed_topics.insert(Arc::clone(&name)) {
                     self.subscription_count += 1;
                     client.ready.insert(&name);
@@ -406,7 +406,7 @@ impl LiteSubscriptionTableInner {
     ) -> Result<(Vec<LiteSubscriptionStateLogRow>, LiteSubscriptionOutcome), LiteQuotaExceeded>
     {
         use LiteSubscriptionAction::{CompleteAdd, CompleteRemove, PartialAdd, PartialRemove};
-        use LiteSubscriptionState::{Ended, Evicted, Subscribed};
+        use LiteTopicSubscriberStatus::{Ended, Evicted, Subscribed};
         let unknown = LiteClientState::default();
         let client = self.client(key).unwrap_or(&unknown);
         let to_add = matches!(action, PartialAdd | CompleteAdd).then_some(names);
@@ -594,7 +594,7 @@ impl LiteSubscriptionTable {
                         .subscribed_topics
                         .iter()
                         .chain(&client.evicted_topics);
-                    let ended = LiteSubscriptionState::Ended;
+                    let ended = LiteTopicSubscriberStatus::Ended;
                     rows.extend(LiteSubscriptionStateLogRow::all(key, ended, names));
                     gone.push([key.parent_topic, key.group, key.client_id].map(str::to_owned));
                 }
@@ -881,7 +881,7 @@ impl LiteSubscriptionTable {
 
     /// The rows of a snapshot. They include the changes that are not logged.
     pub(crate) fn snapshot_rows(&self) -> Vec<LiteSubscriptionStateLogRow> {
-        use LiteSubscriptionState::{Evicted, Subscribed};
+        use LiteTopicSubscriberStatus::{Evicted, Subscribed};
         let mut table = self.table.lock();
         table.pending_state_log_rows.clear();
         let mut rows = Vec::new();

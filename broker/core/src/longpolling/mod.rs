@@ -28,7 +28,7 @@ use tokio::time::Instant;
 pub use self::pops::{SuspendedPopCriteria, SuspendedPopGuard};
 use crate::filter::SubscriptionFilter;
 use crate::metadata::topic::Topic;
-use crate::quota::{LongPollQuotaPermits, QuotaExceeded, QuotaLimiter, RequestQuotas};
+use crate::quota::{LongPollQuotaPermits, QuotaExceeded, QuotaLimiter, UserAndTopicQuotaLimiters};
 
 /// A waiting pop in [`PullRequestHoldService::suspended_count`]; pulls count one. So the thread
 /// that has new messages reads only one number to see that nobody waits.
@@ -76,7 +76,7 @@ pub struct ValidatedPullRequest {
 
 impl ValidatedPullRequest {
     /// The quotas of its user and its topic.
-    pub fn quotas(&self) -> RequestQuotas<'_> {
+    pub fn quotas(&self) -> UserAndTopicQuotaLimiters<'_> {
         self.topic.quotas(self.user_quota.as_ref())
     }
 
@@ -133,7 +133,7 @@ struct SuspendedPullTable {
 #[derive(Default)]
 pub struct PullRequestHoldService {
     table: Mutex<SuspendedPullTable>,
-    pops: pops::SuspendedPops,
+    pops: pops::SuspendedPopTableMutex,
     /// Waiting pulls and pops, see [`POP_COUNT_UNIT`].
     suspended_count: AtomicUsize,
     earlier_deadline_added: Notify,

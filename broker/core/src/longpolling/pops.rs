@@ -52,7 +52,7 @@ impl SuspendedPop {
 type SuspendedPopsById = BTreeMap<u64, Arc<SuspendedPop>>;
 
 #[derive(Debug, Default)]
-pub(super) struct SuspendedPops(Mutex<SuspendedPopTable>);
+pub(super) struct SuspendedPopTableMutex(Mutex<SuspendedPopTable>);
 
 #[derive(Debug, Default)]
 struct SuspendedPopTable {

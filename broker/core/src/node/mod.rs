@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 
 use self::metrics::BrokerMetrics;
 use self::registrar::NamesrvRegistrar;
-use self::role::{ReplicaRole, ReplicaRoleState, ReplicaRoleWatch};
+use self::role::{ReplicaRole, ReplicaRoleAndMasterInfo, ReplicaRoleWatch};
 use self::stats::BrokerStatsManager;
 use crate::access::plain::PlainAclManager;
 use crate::config_file;
@@ -110,7 +110,7 @@ pub struct BrokerNodeInitParams {
     /// The clock.
     pub clock: Arc<dyn Clock>,
     /// The first role.
-    pub role: ReplicaRoleState,
+    pub role: ReplicaRoleAndMasterInfo,
     /// Upstream's statistics.
     pub stats: Arc<BrokerStatsManager>,
     /// Requests registrations with the name servers.

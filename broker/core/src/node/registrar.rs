@@ -82,7 +82,7 @@ impl NamesrvRegistrationState {
 }
 
 /// The data for the registration thread, before it is started.
-pub struct NamesrvRegistrarCommandReceiver {
+pub struct NamesrvRegistrationWorkerInputs {
     /// Requests to the thread.
     pub commands: mpsc::UnboundedReceiver<NamesrvRegistrarCommand>,
     /// The state that the thread updates.
@@ -91,7 +91,7 @@ pub struct NamesrvRegistrarCommandReceiver {
 
 impl NamesrvRegistrar {
     /// Creates the handle, and the data for the thread.
-    pub fn new() -> (Self, NamesrvRegistrarCommandReceiver) {
+    pub fn new() -> (Self, NamesrvRegistrationWorkerInputs) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let state = Arc::new(NamesrvRegistrationState::default());
         (
@@ -99,7 +99,7 @@ impl NamesrvRegistrar {
                 commands: sender,
                 state: Arc::clone(&state),
             },
-            NamesrvRegistrarCommandReceiver {
+            NamesrvRegistrationWorkerInputs {
                 commands: receiver,
                 state,
             },

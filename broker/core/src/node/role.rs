@@ -72,7 +72,7 @@ pub struct MasterAddress {
 
 /// A role with its details. It is replaced as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplicaRoleState {
+pub struct ReplicaRoleAndMasterInfo {
     /// Master, slave, or undecided.
     pub role: ReplicaRole,
     /// The id for registrations: 0 for a master, 1 or higher for a slave, -1 while undecided.
@@ -83,7 +83,7 @@ pub struct ReplicaRoleState {
     pub term: u64,
 }
 
-impl ReplicaRoleState {
+impl ReplicaRoleAndMasterInfo {
     /// The role according to the configuration.
     pub fn configured(config: &BrokerConfig) -> Self {
         if ReplicationMode::of(config).elects_master() {
@@ -118,15 +118,15 @@ impl ReplicaRoleState {
 /// Holds the current role and notifies of changes.
 #[derive(Debug)]
 pub struct ReplicaRoleWatch {
-    current: watch::Sender<Arc<ReplicaRoleState>>,
-    /// [`ReplicaRoleState::role`] as an atomic, for reads in every request.
+    current: watch::Sender<Arc<ReplicaRoleAndMasterInfo>>,
+    /// [`ReplicaRoleAndMasterInfo::role`] as an atomic, for reads in every request.
     role: AtomicU8,
     signal: Arc<ServiceWakeupSignal>,
 }
 
 impl ReplicaRoleWatch {
     /// Begins with this role.
-    pub fn new(first: ReplicaRoleState) -> Self {
+    pub fn new(first: ReplicaRoleAndMasterInfo) -> Self {
         Self {
             role: AtomicU8::new(first.role as u8),
             current: watch::Sender::new(Arc::new(first)),
@@ -135,7 +135,7 @@ impl ReplicaRoleWatch {
     }
 
     /// The current role with its details.
-    pub fn current(&self) -> Arc<ReplicaRoleState> {
+    pub fn current(&self) -> Arc<ReplicaRoleAndMasterInfo> {
         Arc::clone(&self.current.borrow())
     }
 
@@ -149,9 +149,9 @@ impl ReplicaRoleWatch {
     }
 
     /// Changes the role under the lock. Subscribers are notified if it has changed.
-    pub(crate) fn update(&self, change: impl FnOnce(&mut ReplicaRoleState)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut ReplicaRoleAndMasterInfo)) {
         self.current.send_if_modified(|now| {
-            let mut next = ReplicaRoleState::clone(now);
+            let mut next = ReplicaRoleAndMasterInfo::clone(now);
             change(&mut next);
             let changed = **now != next;
             if changed {
@@ -169,7 +169,7 @@ impl ReplicaRoleWatch {
     }
 
     /// Receives every change of the role.
-    pub fn subscribe(&self) -> watch::Receiver<Arc<ReplicaRoleState>> {
+    pub fn subscribe(&self) -> watch::Receiver<Arc<ReplicaRoleAndMasterInfo>> {
         self.current.subscribe()
     }
 }
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn only_a_change_is_published() {
-        let slave = ReplicaRoleState {
+        let slave = ReplicaRoleAndMasterInfo {
             role: ReplicaRole::Slave,
             broker_id: 1,
             master: MasterAddress::default(),

@@ -23,15 +23,15 @@ pub const BROKER_GET_NUMS: &str = "BROKER_GET_NUMS";
 
 /// Number of samples in each window, as in upstream's `StatsItem`: a minute in steps of 10 s, an
 /// hour in steps of 10 min, a day in steps of 1 h.
-const MINUTE: StatsWindow = StatsWindow {
+const MINUTE: StatsSamplingConfig = StatsSamplingConfig {
     sample_interval_ms: 10_000,
     sample_count: 7,
 };
-const HOUR: StatsWindow = StatsWindow {
+const HOUR: StatsSamplingConfig = StatsSamplingConfig {
     sample_interval_ms: 600_000,
     sample_count: 7,
 };
-const DAY: StatsWindow = StatsWindow {
+const DAY: StatsSamplingConfig = StatsSamplingConfig {
     sample_interval_ms: 3_600_000,
     sample_count: 25,
 };
@@ -44,7 +44,7 @@ const TOTAL_SAMPLES: usize = 601;
 /// uses the window of a day).
 const UNUSED_AFTER_MS: i64 = 24 * 3_600_000;
 
-struct StatsWindow {
+struct StatsSamplingConfig {
     sample_interval_ms: i64,
     sample_count: usize,
 }
@@ -159,7 +159,7 @@ impl StatsItem {
     }
 }
 
-impl StatsWindow {
+impl StatsSamplingConfig {
     /// Adds a sample when a step has passed. A new list begins with a zero one step earlier, as in
     /// upstream, so that the first samples count.
     fn push(&self, list: &mut VecDeque<StatsSample>, now: StatsSample) {

@@ -68,12 +68,12 @@ pub struct MalformedPopLeaseRecord;
 
 /// Writes the body of a record.
 #[derive(Debug, Default)]
-pub struct PopLeaseRecordWriter {
+pub struct PopLeaseRecordEncoder {
     body: Vec<u8>,
     last_group_topic: Option<(Box<str>, Box<str>)>,
 }
 
-impl PopLeaseRecordWriter {
+impl PopLeaseRecordEncoder {
     /// Whether nothing was written.
     pub fn is_empty(&self) -> bool {
         self.body.is_empty()

@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use super::queue::*;
-use super::record::{MalformedPopLeaseRecord, PopLeaseRecordEntry, PopLeaseRecordWriter, read};
+use super::record::{MalformedPopLeaseRecord, PopLeaseRecordEncoder, PopLeaseRecordEntry, read};
 use super::*;
 
 const TOPIC: PopQueueId = PopQueueId {
@@ -209,7 +209,7 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
             PopLeaseChange::Released { id, messages: 5 },
         ),
     ];
-    let mut writer = PopLeaseRecordWriter::default();
+    let mut writer = PopLeaseRecordEncoder::default();
     for (group, topic, queue, change) in &changes {
         writer.push(group, topic, *queue, change);
     }
@@ -288,7 +288,7 @@ fn holders_are_read_from_a_summary_and_claim_their_batches_once() {
     for (id, number) in [(ids[0], u64::MAX), (ids[2], 2)] {
         queue.apply(&queue.renew(id, 2_000, Some(holder(number))).unwrap());
     }
-    let mut writer = PopLeaseRecordWriter::default();
+    let mut writer = PopLeaseRecordEncoder::default();
     for change in queue.summary() {
         writer.push("G", "T", TOPIC, &change);
     }
@@ -406,7 +406,7 @@ impl LeaseSimulation {
 
     /// Stores the changes and carries them out.
     fn change(&mut self, queue: PopQueueId, changes: &[PopLeaseChange]) {
-        let mut writer = PopLeaseRecordWriter::default();
+        let mut writer = PopLeaseRecordEncoder::default();
         for change in changes {
             writer.push("G", "T", queue, change);
             self.queues.get_mut(&queue).unwrap().apply(change);

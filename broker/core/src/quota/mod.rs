@@ -199,14 +199,14 @@ pub struct LongPollQuotaPermits {
 /// The quotas that apply to a request. A request that one of them refuses costs nothing in the
 /// other.
 #[derive(Clone, Copy, Debug)]
-pub struct RequestQuotas<'a> {
+pub struct UserAndTopicQuotaLimiters<'a> {
     /// That of the user who has signed the request.
     pub user: Option<&'a QuotaLimiter>,
     /// That of its topic.
     pub topic: Option<&'a QuotaLimiter>,
 }
 
-impl<'a> RequestQuotas<'a> {
+impl<'a> UserAndTopicQuotaLimiters<'a> {
     /// Whether nothing limits the request.
     #[inline]
     pub fn is_empty(self) -> bool {
@@ -280,7 +280,7 @@ impl<'a> RequestQuotas<'a> {
     }
 
     /// How long a pull or pop has to wait before it reads. What it gets is charged afterwards, with
-    /// [`RequestQuotas::charge_poll`].
+    /// [`UserAndTopicQuotaLimiters::charge_poll`].
     ///
     /// # Errors
     ///

@@ -48,7 +48,7 @@ pub enum ControllerHeartbeatError {
 
 /// The member, and its contact with the controller.
 #[derive(Debug)]
-pub struct ControllerModeReplicaState {
+pub struct FailoverAndHeartbeatState {
     failover_state_machine: Mutex<ReplicaFailoverStateMachine>,
     heartbeat_status: Mutex<ControllerHeartbeatStatus>,
 }
@@ -59,7 +59,7 @@ struct ControllerHeartbeatStatus {
     error: Option<ControllerHeartbeatError>,
 }
 
-impl ControllerModeReplicaState {
+impl FailoverAndHeartbeatState {
     /// For a member that has sent no heartbeat yet.
     pub fn new(member: ReplicaFailoverStateMachine) -> Self {
         Self {

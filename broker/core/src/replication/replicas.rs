@@ -142,7 +142,7 @@ impl SlaveReplicaSet {
     }
 
     /// Replaces [`Self::evaluate`] in controller mode, see
-    /// [`controller::in_sync::ReplicationWatermarks`].
+    /// [`controller::in_sync::MasterAckAndReadLimits`].
     pub fn set_marks(&self, replicated: u64, lease_until: Option<Duration>, has_enough: bool) {
         let until = lease_until.map_or(0, |until| until.as_millis() as u64);
         self.max_replicated_offset

@@ -4,7 +4,7 @@ use protocol::lite::parse_queue_name;
 use store::{PendingLightQueueRemoval, PutError};
 
 use super::record::{
-    self, LightQueueOffsets, StateLogRecordEncoder, StateLogRecordKind, StateLogRow,
+    self, OffsetsByLightQueueName, StateLogRecordEncoder, StateLogRecordKind, StateLogRow,
 };
 use super::{StateLog, StateLogInner};
 
@@ -19,9 +19,9 @@ impl StateLog {
         out: &mut StateLogRecordEncoder,
     ) {
         self.offsets.visit_idle(|group, page| {
-            out.extend(LightQueueOffsets::chunks(&page).map(|offsets| {
+            out.extend(OffsetsByLightQueueName::chunks(&page).map(|offsets| {
                 let group = group.to_owned();
-                StateLogRow::LightQueueOffsets { group, offsets }
+                StateLogRow::OffsetsByLightQueueName { group, offsets }
             }));
         });
         for parent in self.store.light_queue_parents() {
@@ -32,7 +32,7 @@ impl StateLog {
                     .filter(|(queue, _)| !inner.is_being_deleted(queue))
                     .map(|(queue, info)| (queue, info.next_append_offset))
                     .collect();
-                out.extend(LightQueueOffsets::chunks(&ends).map(StateLogRow::LightQueueEnds));
+                out.extend(OffsetsByLightQueueName::chunks(&ends).map(StateLogRow::LightQueueEnds));
             }
         }
     }
@@ -93,7 +93,7 @@ impl StateLog {
         self.write_changes(&mut inner)?;
         // Otherwise the ends in the last snapshot would bring the queues back, without messages.
         let ends = Vec::from_iter(gone.iter().map(|queue| (queue, 0)));
-        let rows = LightQueueOffsets::chunks(&ends).map(StateLogRow::LightQueueEnds);
+        let rows = OffsetsByLightQueueName::chunks(&ends).map(StateLogRow::LightQueueEnds);
         self.write_rows(&mut inner, rows.collect()).map(drop)
     }
 }

@@ -54,7 +54,7 @@ const NO_LEASE: u64 = u64::MAX;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Receives the progress of delayed messages that was read from the log.
-pub type DelayedDeliveryProgressListener = Box<dyn Fn(&DelayedDeliveryProgress) + Send + Sync>;
+pub type DelayProgressReplayCallback = Box<dyn Fn(&DelayedDeliveryProgress) + Send + Sync>;
 
 /// See the description of this module. Its functions may block, unless they say otherwise.
 pub struct StateLog {
@@ -83,7 +83,7 @@ pub struct StateLog {
     must_reload: AtomicBool,
     /// On the monotonic clock, see [`Self::renew_lease`].
     master_lease_until_ms: AtomicU64,
-    delay_progress_listener: OnceLock<DelayedDeliveryProgressListener>,
+    delay_progress_listener: OnceLock<DelayProgressReplayCallback>,
     signal: Arc<ServiceWakeupSignal>,
     metadata: OnceLock<StateLogMetadataManagers>,
     /// Empty with fixed roles.
@@ -180,7 +180,7 @@ impl StateLog {
     }
 
     /// Sets the listener for progress that is read from the log. Only the first call has an effect.
-    pub fn on_progress(&self, listener: DelayedDeliveryProgressListener) {
+    pub fn on_progress(&self, listener: DelayProgressReplayCallback) {
         let _ = self.delay_progress_listener.set(listener);
     }
 

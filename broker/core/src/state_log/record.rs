@@ -89,11 +89,11 @@ pub(super) enum StateLogRow {
         ends: Vec<(i32, Option<i64>)>,
     },
     /// The next offsets of light queues; 0 for one that was removed.
-    LightQueueEnds(LightQueueOffsets),
+    LightQueueEnds(OffsetsByLightQueueName),
     /// Only in snapshots: a group's offsets on light queues.
-    LightQueueOffsets {
+    OffsetsByLightQueueName {
         group: String,
-        offsets: LightQueueOffsets,
+        offsets: OffsetsByLightQueueName,
     },
     QueueLock(QueueLockStateLogRow),
     LiteSubscriptions(LiteSubscriptionStateLogRow),
@@ -111,13 +111,13 @@ pub(super) enum StateLogRow {
 
 /// An offset for each of some light queues. The common prefix of their names is stored once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LightQueueOffsets {
+pub(super) struct OffsetsByLightQueueName {
     prefix: String,
     /// By the rest of the name.
     queues: Vec<(String, i64)>,
 }
 
-impl LightQueueOffsets {
+impl OffsetsByLightQueueName {
     /// Splits offsets by full name into lists that fit into one row each.
     pub(super) fn chunks<N: AsRef<str>>(queues: &[(N, i64)]) -> impl Iterator<Item = Self> {
         queues.chunks(ITEMS_PER_ROW).map(|chunk| {
@@ -402,7 +402,7 @@ impl MergedStateLogChanges {
                     *self.light_queue_max_offsets.get_or_default(&queue) = end;
                 }
             }
-            StateLogRow::LightQueueOffsets { group, offsets } => {
+            StateLogRow::OffsetsByLightQueueName { group, offsets } => {
                 for (queue, offset) in offsets.iter() {
                     self.offsets.push_light(&group, &queue, offset);
                 }
@@ -437,7 +437,7 @@ mod tests {
                 client_id: Some("c".to_owned()),
             }),
             StateLogRow::LightQueueEnds(
-                LightQueueOffsets::chunks(&[("%LMQ%$T$a", 3), ("%LMQ%$T$b", 0)])
+                OffsetsByLightQueueName::chunks(&[("%LMQ%$T$a", 3), ("%LMQ%$T$b", 0)])
                     .next()
                     .unwrap(),
             ),
@@ -489,8 +489,8 @@ mod tests {
         fn light_queues_keep_their_names(
             queues in proptest::collection::vec(("%LMQ%[$aäö]{1,4}", 0..9i64), 0..2 * ITEMS_PER_ROW),
         ) {
-            let rows = Vec::from_iter(LightQueueOffsets::chunks(&queues));
-            assert_eq!(Vec::from_iter(rows.iter().flat_map(LightQueueOffsets::iter)), queues);
+            let rows = Vec::from_iter(OffsetsByLightQueueName::chunks(&queues));
+            assert_eq!(Vec::from_iter(rows.iter().flat_map(OffsetsByLightQueueName::iter)), queues);
         }
     }
 }

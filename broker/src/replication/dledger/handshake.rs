@@ -23,7 +23,7 @@ const LANE: u8 = 6;
 
 /// Identity and settings of a member, as it sends them to the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RaftPeerIdentity {
+pub struct RaftHandshakeMemberInfo {
     /// The member's id.
     pub id: u64,
     /// `dLegerGroup`.
@@ -59,7 +59,7 @@ impl RaftChannelKind {
 }
 
 /// Encodes a greeting.
-pub(super) fn encode(identity: &RaftPeerIdentity, channel: RaftChannelKind) -> Vec<u8> {
+pub(super) fn encode(identity: &RaftHandshakeMemberInfo, channel: RaftChannelKind) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     out.push(VERSION);
     out.extend_from_slice(&[0; 2]);
@@ -124,7 +124,7 @@ pub(super) fn length(head: [u8; HEAD]) -> Result<usize, RaftPeerHandshakeError> 
 }
 
 /// Decodes the fields: who connects, and for what. `None` if a field is missing or invalid.
-pub(super) fn decode(mut facts: &[u8]) -> Option<(RaftPeerIdentity, RaftChannelKind)> {
+pub(super) fn decode(mut facts: &[u8]) -> Option<(RaftHandshakeMemberInfo, RaftChannelKind)> {
     let (mut id, mut group, mut address, mut segment_size, mut sync_flush, mut channel) =
         (None, None, None, None, None, None);
     let number = |value: &[u8]| Some(u64::from_be_bytes(value.try_into().ok()?));
@@ -146,7 +146,7 @@ pub(super) fn decode(mut facts: &[u8]) -> Option<(RaftPeerIdentity, RaftChannelK
             _ => {}
         }
     }
-    let identity = RaftPeerIdentity {
+    let identity = RaftHandshakeMemberInfo {
         id: id.filter(|id| *id != 0)?,
         dledger_group: group?,
         address: address?,
@@ -162,8 +162,8 @@ mod tests {
 
     use super::*;
 
-    fn identity() -> RaftPeerIdentity {
-        RaftPeerIdentity {
+    fn identity() -> RaftHandshakeMemberInfo {
+        RaftHandshakeMemberInfo {
             id: 3,
             dledger_group: "group".into(),
             address: "10.0.0.3:10911".into(),
@@ -172,7 +172,7 @@ mod tests {
         }
     }
 
-    fn read(bytes: &[u8]) -> Option<(RaftPeerIdentity, RaftChannelKind)> {
+    fn read(bytes: &[u8]) -> Option<(RaftHandshakeMemberInfo, RaftChannelKind)> {
         let (head, facts) = bytes.split_at_checked(HEAD)?;
         let length = length(head.try_into().ok()?).ok()?;
         decode(facts.get(..length)?)

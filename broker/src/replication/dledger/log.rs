@@ -11,7 +11,7 @@ use broker_raft::entry::{
     HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
     RaftLogCompactionPoint,
 };
-use broker_raft::gate::{RaftProposalRejection, RaftProposalSequencer};
+use broker_raft::gate::{RaftProposalIndexAssigner, RaftProposalRejection};
 use store::{
     DoubleBufferedFile, FRAME_HEADER, LastShutdown, MessageStore, PutError, RaftEntryId,
     RaftFrameAppendHook, RaftFrameHeader,
@@ -273,7 +273,7 @@ impl RaftEntryLog for RaftCommitLog {
 
 /// Gives each frame of the send path its place in the group's log.
 pub(super) struct RaftEntryIndexAssigner {
-    pub(super) gate: Arc<RaftProposalSequencer>,
+    pub(super) gate: Arc<RaftProposalIndexAssigner>,
     pub(super) wake_raft_driver: Box<dyn Fn() + Send + Sync>,
 }
 

@@ -7,19 +7,19 @@ use broker_core::node::settings::name_of;
 use broker_raft::entry::MAX_MEMBERS;
 use runtime::sync::Mutex;
 
-use super::transport::{RaftPeerIdentity, SegmentSizeMismatch};
+use super::transport::{RaftHandshakeMemberInfo, SegmentSizeMismatch};
 
 /// Limit of remembered greetings: any program that reaches the port can connect with any id.
 const MAX_IDENTITIES: usize = 4 * MAX_MEMBERS;
 
 /// This member, and the reports of the others.
 pub(super) struct RaftPeerIdentities {
-    own: RaftPeerIdentity,
-    announced_by_peer_id: Mutex<BTreeMap<u64, RaftPeerIdentity>>,
+    own: RaftHandshakeMemberInfo,
+    announced_by_peer_id: Mutex<BTreeMap<u64, RaftHandshakeMemberInfo>>,
 }
 
 impl RaftPeerIdentities {
-    pub(super) fn new(own: RaftPeerIdentity) -> Self {
+    pub(super) fn new(own: RaftHandshakeMemberInfo) -> Self {
         Self {
             own,
             announced_by_peer_id: Mutex::default(),
@@ -29,7 +29,7 @@ impl RaftPeerIdentities {
     /// Notes the greeting of a member. The error says why its connection is refused.
     pub(super) fn record_handshake(
         &self,
-        caller: &RaftPeerIdentity,
+        caller: &RaftHandshakeMemberInfo,
     ) -> Result<(), SegmentSizeMismatch> {
         let before = {
             let mut announced = self.announced_by_peer_id.lock();
@@ -56,7 +56,7 @@ impl RaftPeerIdentities {
         Ok(())
     }
 
-    fn disagrees(&self, other: &RaftPeerIdentity) -> Option<SegmentSizeMismatch> {
+    fn disagrees(&self, other: &RaftHandshakeMemberInfo) -> Option<SegmentSizeMismatch> {
         (other.segment_size != self.own.segment_size).then_some(SegmentSizeMismatch {
             peer_id: other.id,
             peer_segment_bytes: other.segment_size,
@@ -87,7 +87,7 @@ impl RaftPeerIdentities {
     }
 }
 
-fn flush_mode(member: &RaftPeerIdentity) -> &'static str {
+fn flush_mode(member: &RaftHandshakeMemberInfo) -> &'static str {
     if member.sync_flush {
         "SYNC_FLUSH"
     } else {
@@ -99,8 +99,8 @@ fn flush_mode(member: &RaftPeerIdentity) -> &'static str {
 mod tests {
     use super::*;
 
-    fn member(id: u64, segment_size: u64, sync_flush: bool) -> RaftPeerIdentity {
-        RaftPeerIdentity {
+    fn member(id: u64, segment_size: u64, sync_flush: bool) -> RaftHandshakeMemberInfo {
+        RaftHandshakeMemberInfo {
             id,
             dledger_group: "group".into(),
             address: format!("10.0.0.{id}:10911"),

@@ -22,7 +22,7 @@ use broker_core::node::settings::{DLedgerConfig, name_of};
 use broker_raft::entry::{
     HardState, Membership, RaftEntryLog as _, RaftMemberDataLossState, RaftMembershipChange,
 };
-use broker_raft::gate::RaftProposalSequencer;
+use broker_raft::gate::RaftProposalIndexAssigner;
 use broker_raft::member::{
     LeaderIneligibility, RaftAdminRequestError, RaftMember, RaftMemberError, RaftPendingActions,
     RaftRole, RaftSettings, RaftStatus, TICK_MS, stall_timeout,
@@ -37,7 +37,7 @@ use super::health::RaftDriverWatchdog;
 use super::log::{PersistedRaftState, RaftCommitLog, RaftEntryIndexAssigner, RaftStateFile};
 use super::peers::RaftPeerIdentities;
 use super::transport::{
-    InboundRaftMessage, RaftPeerIdentity, RaftPeerTransport, RaftTransportEventHandler,
+    InboundRaftMessage, RaftHandshakeMemberInfo, RaftPeerTransport, RaftTransportEventHandler,
     SegmentSizeMismatch,
 };
 use crate::replication::log_health::{CommitLogHealthMonitor, CommitLogHealthSample};
@@ -152,7 +152,7 @@ impl RaftTransportEventHandler for RaftMessageReceiver {
         self.inbox.push(RaftDriverEvent::TransportFailed);
     }
 
-    fn on_handshake(&self, caller: &RaftPeerIdentity) -> Result<(), SegmentSizeMismatch> {
+    fn on_handshake(&self, caller: &RaftHandshakeMemberInfo) -> Result<(), SegmentSizeMismatch> {
         self.peers.record_handshake(caller)?;
         // The greeting may contain the leader's main address, which the group's thread may be
         // waiting for.
@@ -258,7 +258,7 @@ impl DLedgerHandle {
         let flushed = broker.node.settings.raw_config.flush_disk_type
             == config::broker::FlushDiskType::SyncFlush;
         let inbox = Arc::new(RaftDriverInbox::default());
-        let gate = Arc::new(RaftProposalSequencer::new(MAX_UNCOMMITTED_BYTES));
+        let gate = Arc::new(RaftProposalIndexAssigner::new(MAX_UNCOMMITTED_BYTES));
         let waker = Arc::clone(&inbox);
         store.set_frame_append_hook(Arc::new(RaftEntryIndexAssigner {
             gate: Arc::clone(&gate),
@@ -299,7 +299,7 @@ impl DLedgerHandle {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
-        let identity = RaftPeerIdentity {
+        let identity = RaftHandshakeMemberInfo {
             id: config.self_id,
             dledger_group: config.group.clone(),
             address: broker.node.address_for_brokers(),

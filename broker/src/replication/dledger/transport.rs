@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::handshake::{self, RaftChannelKind, RaftPeerHandshakeError};
-pub use super::handshake::{RaftPeerIdentity, SegmentSizeMismatch};
+pub use super::handshake::{RaftHandshakeMemberInfo, SegmentSizeMismatch};
 
 /// Limit for opening a connection; then it is tried again.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -80,7 +80,7 @@ pub trait RaftTransportEventHandler: Send + Sync + 'static {
     /// A connection to or from a member was lost, and there is no newer one.
     fn on_peer_lost(&self, id: u64);
     /// A member sent its greeting. An error says why its connection is refused.
-    fn on_handshake(&self, caller: &RaftPeerIdentity) -> Result<(), SegmentSizeMismatch>;
+    fn on_handshake(&self, caller: &RaftHandshakeMemberInfo) -> Result<(), SegmentSizeMismatch>;
     /// A task of the transport panicked. From now on members may be unreachable.
     fn on_failure(&self);
 }
@@ -159,7 +159,7 @@ struct OutboundRaftPeerChannels {
 /// The connections between this member and the others.
 pub struct RaftPeerTransport {
     runtime: runtime::task::Handle,
-    identity: RaftPeerIdentity,
+    identity: RaftHandshakeMemberInfo,
     resolver: HostResolver,
     tls: Arc<TlsContext>,
     handler: Arc<dyn RaftTransportEventHandler>,
@@ -172,7 +172,7 @@ pub struct RaftPeerTransport {
 impl RaftPeerTransport {
     /// Starts to listen.
     pub fn start(
-        identity: RaftPeerIdentity,
+        identity: RaftHandshakeMemberInfo,
         listener: runtime::net::UnregisteredTcpListener,
         receiver: Arc<dyn RaftTransportEventHandler>,
         tls: Arc<TlsContext>,
@@ -568,7 +568,7 @@ impl WarningThrottle {
 
 /// What every accepted connection needs.
 struct RaftConnectionAcceptor {
-    identity: RaftPeerIdentity,
+    identity: RaftHandshakeMemberInfo,
     handler: Arc<dyn RaftTransportEventHandler>,
     inbound: Arc<Mutex<InboundRaftConnections>>,
     warning_throttle: WarningThrottle,
@@ -648,7 +648,7 @@ enum RaftPeerDisconnectReason {
 
 async fn greeting(
     stream: &mut BufReader<MaybeTlsStream>,
-) -> Result<(RaftPeerIdentity, RaftChannelKind), RaftPeerDisconnectReason> {
+) -> Result<(RaftHandshakeMemberInfo, RaftChannelKind), RaftPeerDisconnectReason> {
     let mut head = [0; handshake::HEAD];
     stream.read_exact(&mut head).await?;
     let length = handshake::length(head)?;
@@ -795,7 +795,10 @@ mod tests {
             let _ = self.events.send(RecordedEvent::Lost(id));
         }
 
-        fn on_handshake(&self, caller: &RaftPeerIdentity) -> Result<(), SegmentSizeMismatch> {
+        fn on_handshake(
+            &self,
+            caller: &RaftHandshakeMemberInfo,
+        ) -> Result<(), SegmentSizeMismatch> {
             assert_ne!(caller.id, UNBEARABLE, "a panic that the test wants");
             if self.refused == Some(caller.id) {
                 return Err(SegmentSizeMismatch {
@@ -813,8 +816,8 @@ mod tests {
         }
     }
 
-    fn identity(id: u64) -> RaftPeerIdentity {
-        RaftPeerIdentity {
+    fn identity(id: u64) -> RaftHandshakeMemberInfo {
+        RaftHandshakeMemberInfo {
             id,
             dledger_group: "group".into(),
             address: format!("10.0.0.{id}:10911"),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use admin::AdminClient;
 use broker_core::BrokerState;
 use broker_core::leadership::{Leadership, RoleAfterStepDown};
-use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
+use broker_core::node::role::{ReplicaRole, ReplicaRoleAndMasterInfo};
 use config::broker::{BrokerConfig, BrokerRole};
 use futures::future::join_all;
 use remoting::RemotingClient;
@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::divergence::{
-    self, CommitLogComparison, PeerCommitLogChecksumClient, SlaveLogDivergence, is_empty,
+    self, CommitLogComparison, PeerCommitLogChecksumClient, SlaveLogComparisonResult, is_empty,
 };
 use super::error::ReplicationError;
 use super::peer::{self, PeerBrokerReplicationInfo};
@@ -46,7 +46,7 @@ const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
 /// Whether a master asks its slaves at all. It does so even after an orderly stop: it has all
 /// messages that it acknowledged, but not the offsets that consumers committed to its slaves since
 /// then. And somebody may have restored an older copy of the volume.
-pub(super) fn is_needed(config: &BrokerConfig, role: &ReplicaRoleState) -> bool {
+pub(super) fn is_needed(config: &BrokerConfig, role: &ReplicaRoleAndMasterInfo) -> bool {
     role.role == ReplicaRole::Master
         && !config.enable_dleger_commit_log
         && !config.namesrv_addr.is_empty()
@@ -141,7 +141,7 @@ fn may_serve(round: &SlaveLogProbeResults, lost: bool, may_be_new: bool, sync: b
 pub(super) async fn run(node: &HaContext) {
     let broker = &node.broker;
     let config = &broker.node.settings.raw_config;
-    let role = ReplicaRoleState::configured(config);
+    let role = ReplicaRoleAndMasterInfo::configured(config);
     if broker.node.role.current().role != ReplicaRole::Undecided || !is_needed(config, &role) {
         return;
     }
@@ -352,16 +352,16 @@ async fn poll_slaves(node: &HaContext) -> SlaveLogProbeResults {
         };
         match response {
             // A stock slave cannot return messages. It is enough that it answers.
-            Ok(SlaveLogDivergence::Stock) => {
+            Ok(SlaveLogComparisonResult::Stock) => {
                 round.responding_slaves += 1;
                 round.apache_slaves.push(address);
             }
-            Ok(SlaveLogDivergence::Diverged) => {
+            Ok(SlaveLogComparisonResult::Diverged) => {
                 round.responding_slaves += 1;
                 round.rocketcluster_slaves.push(address.clone());
                 round.diverged_slaves.push(address);
             }
-            Ok(SlaveLogDivergence::Matching(info)) => {
+            Ok(SlaveLogComparisonResult::Matching(info)) => {
                 round.responding_slaves += 1;
                 round.rocketcluster_slaves.push(address.clone());
                 let ahead = round
@@ -372,7 +372,7 @@ async fn poll_slaves(node: &HaContext) -> SlaveLogProbeResults {
                     round.longest_log_slave = Some((address, *info));
                 }
             }
-            Ok(SlaveLogDivergence::Unknown(error)) => {
+            Ok(SlaveLogComparisonResult::Unknown(error)) => {
                 tracing::warn!(address, %error, "cannot compare the log with that of a slave");
                 round.rocketcluster_slaves.push(address.clone());
                 round.diverged_slaves.push(address);

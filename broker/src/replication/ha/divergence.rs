@@ -176,7 +176,7 @@ pub(super) fn is_empty(store: &MessageStore) -> bool {
 }
 
 /// How the log of a slave relates to this one. Progress in another log would skip messages here.
-pub(super) enum SlaveLogDivergence {
+pub(super) enum SlaveLogComparisonResult {
     /// One of Apache's brokers, which cannot be asked for its log.
     Stock,
     Matching(Box<PeerBrokerReplicationInfo>),
@@ -190,17 +190,17 @@ pub(super) async fn compare_with_slave(
     broker: &BrokerState,
     client: &RemotingClient,
     address: &str,
-) -> Result<SlaveLogDivergence, ReplicationError> {
+) -> Result<SlaveLogComparisonResult, ReplicationError> {
     let Some(info) = peer::fetch_peer_info(client, address).await? else {
-        return Ok(SlaveLogDivergence::Stock);
+        return Ok(SlaveLogComparisonResult::Stock);
     };
     // The address of a slave that is gone may belong to another broker by now.
     info.check_group(broker, address)?;
     let diverged = has_diverged(&broker.store, client, address, &info).await;
     Ok(match diverged {
-        Ok(false) => SlaveLogDivergence::Matching(Box::new(info)),
-        Ok(true) => SlaveLogDivergence::Diverged,
-        Err(error) => SlaveLogDivergence::Unknown(error),
+        Ok(false) => SlaveLogComparisonResult::Matching(Box::new(info)),
+        Ok(true) => SlaveLogComparisonResult::Diverged,
+        Err(error) => SlaveLogComparisonResult::Unknown(error),
     })
 }
 

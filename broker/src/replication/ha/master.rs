@@ -15,7 +15,7 @@ use std::time::Duration;
 use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
 use controller::HEARTBEAT_INTERVAL;
-use controller::in_sync::{SlaveConnectionId, SyncStateSetTracker};
+use controller::in_sync::{SlaveReplicationConnectionId, SyncStateSetTracker};
 use memory::ConnectionTaskSet;
 use remoting::listen::canonical;
 use remoting::tls::MaybeTlsStream;
@@ -45,7 +45,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Why the master ends its connection to a slave.
 #[derive(Debug, thiserror::Error)]
-enum HaConnectionError {
+enum HaSlaveDisconnectReason {
     #[error("the epoch has ended")]
     EpochEnded,
     #[error("the slave has opened another connection")]
@@ -203,7 +203,7 @@ async fn serve(node: &HaContext, stream: TcpStream, peer: SocketAddr) {
         // An election ends all connections, and the in-sync set shows what matters.
         Err(reason)
             if slave.master_epoch_and_connection_id.is_some()
-                || matches!(reason, HaConnectionError::EpochEnded) =>
+                || matches!(reason, HaSlaveDisconnectReason::EpochEnded) =>
         {
             tracing::info!(%peer, %reason, "replication to the slave ended");
         }
@@ -245,7 +245,7 @@ struct HaConnection<'a> {
     reports: SlaveOffsetReportReader,
     /// In controller mode: the reports of the handshake so far, and its result with the epoch.
     partial_handshake_values: Vec<i64>,
-    master_epoch_and_connection_id: Option<(u64, SlaveConnectionId)>,
+    master_epoch_and_connection_id: Option<(u64, SlaveReplicationConnectionId)>,
     pinged_at: Option<Instant>,
     next_phy_offset: u64,
     send_buffer: Vec<u8>,
@@ -280,7 +280,7 @@ impl<'a> HaConnection<'a> {
         }
     }
 
-    async fn run(&mut self, stream: &mut MaybeTlsStream) -> Result<(), HaConnectionError> {
+    async fn run(&mut self, stream: &mut MaybeTlsStream) -> Result<(), HaSlaveDisconnectReason> {
         let mut input = [0; 1024];
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -330,7 +330,7 @@ impl<'a> HaConnection<'a> {
 
     /// Handles reports of the slave. The first one says where the stream begins; each says how much
     /// the slave has.
-    fn handle_reports(&mut self, bytes: &[u8]) -> Result<(), HaConnectionError> {
+    fn handle_reports(&mut self, bytes: &[u8]) -> Result<(), HaSlaveDisconnectReason> {
         let (mut first, mut last) = (None, None);
         self.reports.feed(bytes, |report| {
             first.get_or_insert(report);
@@ -355,7 +355,7 @@ impl<'a> HaConnection<'a> {
         };
         if begun || last != first {
             let Some(acked) = u64::try_from(last).ok().filter(|acked| *acked <= written) else {
-                return Err(HaConnectionError::ReportOutOfRange {
+                return Err(HaSlaveDisconnectReason::ReportOutOfRange {
                     position: last,
                     written,
                 });
@@ -390,7 +390,7 @@ impl<'a> HaConnection<'a> {
         &mut self,
         failover: &ControllerModeFailoverService,
         bytes: &[u8],
-    ) -> Result<(), HaConnectionError> {
+    ) -> Result<(), HaSlaveDisconnectReason> {
         let (mut position, mut echo) = (None, None);
         self.reports
             .feed(bytes, |report| match u64::try_from(report) {
@@ -415,7 +415,7 @@ impl<'a> HaConnection<'a> {
         let (written, now) = (broker.store.written_offset(), failover.now());
         let position = position.unwrap_or_else(|| replica.acked_offset.load(Ordering::Relaxed));
         if position > self.next_phy_offset || echo.is_some_and(|sent_at| sent_at > now) {
-            return Err(HaConnectionError::ReportAheadOfStream);
+            return Err(HaSlaveDisconnectReason::ReportAheadOfStream);
         }
         replica.acked_offset.store(position, Ordering::Release);
         let now_ms = broker.node.clock.now_ms();
@@ -428,27 +428,29 @@ impl<'a> HaConnection<'a> {
         };
         let (is_current, _) = failover
             .with_slaves(epoch, report)
-            .ok_or(HaConnectionError::EpochEnded)?;
-        is_current.then_some(()).ok_or(HaConnectionError::Replaced)
+            .ok_or(HaSlaveDisconnectReason::EpochEnded)?;
+        is_current
+            .then_some(())
+            .ok_or(HaSlaveDisconnectReason::Replaced)
     }
 
     fn accept_member(
         &mut self,
         failover: &ControllerModeFailoverService,
-    ) -> Result<(), HaConnectionError> {
+    ) -> Result<(), HaSlaveDisconnectReason> {
         let ReplicaHandshake {
             master_epoch: epoch,
             replica_id,
             max_phy_offset,
         } = ReplicaHandshake::from_reports(&self.partial_handshake_values)
-            .ok_or(HaConnectionError::ControllerModeRequired)?;
+            .ok_or(HaSlaveDisconnectReason::ControllerModeRequired)?;
         let written = self.ha_context.broker.store.written_offset();
         let is_slave = (failover.member().state()).is_some_and(|state| {
             state.members.contains_key(&replica_id) && state.master != replica_id
         });
         if !is_slave {
             // A new member may be known to the controller a heartbeat earlier than here.
-            return Err(HaConnectionError::EpochEnded);
+            return Err(HaSlaveDisconnectReason::EpochEnded);
         }
         self.next_phy_offset = self.check_position(max_phy_offset, written)?;
         let now = failover.now();
@@ -457,7 +459,7 @@ impl<'a> HaConnection<'a> {
         };
         let (connection, _) = failover
             .with_slaves(epoch, connect)
-            .ok_or(HaConnectionError::EpochEnded)?;
+            .ok_or(HaSlaveDisconnectReason::EpochEnded)?;
         self.master_epoch_and_connection_id = Some((epoch, connection));
         self.add_replica(max_phy_offset);
         failover.refresh();
@@ -465,20 +467,24 @@ impl<'a> HaConnection<'a> {
         Ok(())
     }
 
-    fn check_epoch(&self) -> Result<(), HaConnectionError> {
+    fn check_epoch(&self) -> Result<(), HaSlaveDisconnectReason> {
         match (
             self.ha_context.failover(),
             self.master_epoch_and_connection_id,
         ) {
             (Some(failover), Some((epoch, _))) if failover.member().tracker(epoch).is_none() => {
-                Err(HaConnectionError::EpochEnded)
+                Err(HaSlaveDisconnectReason::EpochEnded)
             }
             _ => Ok(()),
         }
     }
 
     /// The position at which the stream for this slave begins.
-    fn begin(&self, start: HaStreamStartPosition, written: u64) -> Result<u64, HaConnectionError> {
+    fn begin(
+        &self,
+        start: HaStreamStartPosition,
+        written: u64,
+    ) -> Result<u64, HaSlaveDisconnectReason> {
         let store = &self.ha_context.broker.store;
         let role = self.ha_context.broker.node.role.current().role;
         let serves = match start {
@@ -491,7 +497,7 @@ impl<'a> HaConnection<'a> {
             HaStreamStartPosition::Member(_) => false,
         };
         if !serves {
-            return Err(HaConnectionError::WrongRole(role));
+            return Err(HaSlaveDisconnectReason::WrongRole(role));
         }
         match start {
             HaStreamStartPosition::At(position) | HaStreamStartPosition::Exactly(position) => {
@@ -501,12 +507,12 @@ impl<'a> HaConnection<'a> {
         }
     }
 
-    fn check_position(&self, position: u64, written: u64) -> Result<u64, HaConnectionError> {
+    fn check_position(&self, position: u64, written: u64) -> Result<u64, HaSlaveDisconnectReason> {
         let oldest = self.ha_context.broker.store.min_phy_offset();
         if (oldest..=written).contains(&position) {
             return Ok(position);
         }
-        Err(HaConnectionError::StartOutOfRange {
+        Err(HaSlaveDisconnectReason::StartOutOfRange {
             position,
             oldest,
             written,
@@ -514,7 +520,7 @@ impl<'a> HaConnection<'a> {
     }
 
     /// Fills the output with chunks, from memory or else from disk.
-    async fn fill(&mut self) -> Result<(), HaConnectionError> {
+    async fn fill(&mut self) -> Result<(), HaSlaveDisconnectReason> {
         self.send_buffer.clear();
         self.send_buffer_sent_bytes = 0;
         self.heartbeat_if_due();
@@ -605,7 +611,7 @@ impl<'a> HaConnection<'a> {
         }
     }
 
-    fn tick(&mut self) -> Result<(), HaConnectionError> {
+    fn tick(&mut self) -> Result<(), HaSlaveDisconnectReason> {
         self.check_epoch()?;
         let limit = milliseconds(
             self.ha_context
@@ -615,7 +621,7 @@ impl<'a> HaConnection<'a> {
                 .ha_housekeeping_interval,
         );
         if self.last_read_at.elapsed() > limit {
-            return Err(HaConnectionError::IdleTimeout(limit));
+            return Err(HaSlaveDisconnectReason::IdleTimeout(limit));
         }
         if self.replica.is_some() && self.send_buffer_sent_bytes == self.send_buffer.len() {
             self.send_buffer.clear();
@@ -650,12 +656,13 @@ fn chunks(
     batch: usize,
     limit: usize,
     out: &mut Vec<u8>,
-) -> Result<u64, HaConnectionError> {
+) -> Result<u64, HaSlaveDisconnectReason> {
     while out.len() < limit && next < store.written_offset() {
         let header = out.len();
         out.resize(header + HEADER_BYTES, 0);
         let size = store.read_range(next, batch, out)?;
-        let size_field = u32::try_from(size).map_err(|_| HaConnectionError::ChunkTooLarge(size))?;
+        let size_field =
+            u32::try_from(size).map_err(|_| HaSlaveDisconnectReason::ChunkTooLarge(size))?;
         out[header..header + HEADER_BYTES].copy_from_slice(&encode_header(next, size_field));
         next += size as u64;
     }

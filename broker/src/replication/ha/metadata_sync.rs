@@ -34,9 +34,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::replication::ha::divergence::{SlaveLogDivergence, compare_with_slave};
+use crate::replication::ha::divergence::{SlaveLogComparisonResult, compare_with_slave};
 use crate::replication::ha::error::{BrokerGroupMismatch, PeerBrokerRequestError};
-use crate::replication::ha::peer::{self, PeerBrokerReplicationInfo, RemoteEscapedMessageOffsets};
+use crate::replication::ha::peer::{
+    self, LocalOffsetsOfEscapedMessages, PeerBrokerReplicationInfo,
+};
 use crate::transaction::transaction_check::GROUP as TRANSACTION_GROUP;
 
 /// A field of request 43 that upstream does not know: one of our slaves asks for the keys behind
@@ -403,7 +405,7 @@ impl SlaveSynchronizer {
         // A master that is still starting has not logged them yet.
         if !broker.acting_master.is_acting() && info.as_ref().is_none_or(|info| info.broker_id == 0)
         {
-            RemoteEscapedMessageOffsets::forget(broker);
+            LocalOffsetsOfEscapedMessages::forget(broker);
         }
         let connection = self.client.connection(master).await;
         broker.metadata_sync.set_master_connection(connection.ok());
@@ -811,9 +813,11 @@ pub(crate) async fn merge_slave_progress(
         .detach(broker.state_log.end_offset(), || {});
     let with_same_log = slaves.iter().map(|slave| async move {
         match compare_with_slave(broker, client, slave).await {
-            Ok(SlaveLogDivergence::Stock | SlaveLogDivergence::Matching(_)) => Some(slave.clone()),
-            Ok(SlaveLogDivergence::Diverged) => None,
-            Ok(SlaveLogDivergence::Unknown(error)) | Err(error) => {
+            Ok(SlaveLogComparisonResult::Stock | SlaveLogComparisonResult::Matching(_)) => {
+                Some(slave.clone())
+            }
+            Ok(SlaveLogComparisonResult::Diverged) => None,
+            Ok(SlaveLogComparisonResult::Unknown(error)) | Err(error) => {
                 tracing::warn!(slave, %error, "acting without the progress of another slave");
                 None
             }

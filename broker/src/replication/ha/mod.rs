@@ -41,7 +41,7 @@ use std::time::Duration;
 
 use ::protocol::body::{HAClientRuntimeInfo, HAConnectionRuntimeInfo, HARuntimeInfo};
 use broker_core::BrokerState;
-use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
+use broker_core::node::role::{ReplicaRole, ReplicaRoleAndMasterInfo};
 use broker_core::node::settings::BrokerSettings;
 use broker_core::replication::ha_client::SlaveNotReadyReason;
 use broker_core::replication::replicas;
@@ -235,8 +235,11 @@ pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
 
 /// The role with which a broker starts. A master that may have lost messages is `Undecided` until
 /// it has asked its slaves.
-pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> ReplicaRoleState {
-    let mut role = ReplicaRoleState::configured(config);
+pub(crate) fn initial_role(
+    config: &BrokerConfig,
+    store: &MessageStore,
+) -> ReplicaRoleAndMasterInfo {
+    let mut role = ReplicaRoleAndMasterInfo::configured(config);
     if catch_up::is_needed(config, &role) {
         catch_up::write_marker(config, store);
         role.withdraw();

@@ -76,21 +76,21 @@ pub(super) struct PeerBrokerReplicationInfo {
     pub(super) epochs: MasterEpochHistory,
     /// Whether a name server lists it.
     is_registered: bool,
-    #[serde(skip_serializing_if = "RemoteEscapedMessageOffsets::is_empty")]
-    pub(super) escaped: RemoteEscapedMessageOffsets,
+    #[serde(skip_serializing_if = "LocalOffsetsOfEscapedMessages::is_empty")]
+    pub(super) escaped: LocalOffsetsOfEscapedMessages,
 }
 
 /// What an acting slave has sent to other masters, although its offsets may not include it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct RemoteEscapedMessageOffsets {
+pub(super) struct LocalOffsetsOfEscapedMessages {
     /// In the log, of delayed messages and timer messages.
     #[serde(rename = "positions")]
     phy_offsets: Vec<u64>,
     half_offsets: Vec<Range<i64>>,
 }
 
-impl RemoteEscapedMessageOffsets {
+impl LocalOffsetsOfEscapedMessages {
     fn is_empty(&self) -> bool {
         self.phy_offsets.is_empty() && self.half_offsets.is_empty()
     }
@@ -153,7 +153,7 @@ impl PeerBrokerReplicationInfo {
             confirm_offset,
             epochs: epochs.unwrap_or_default(),
             is_registered: broker.node.registrar.state().registered_servers() > 0,
-            escaped: RemoteEscapedMessageOffsets {
+            escaped: LocalOffsetsOfEscapedMessages {
                 phy_offsets: broker.state_log.escaped().to_vec(),
                 half_offsets: broker.half_messages.escaped_offsets(),
             },

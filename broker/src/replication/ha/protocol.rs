@@ -171,14 +171,14 @@ pub enum HaStreamEvent<'a> {
 
 /// Reads a master's stream without waiting for whole chunks.
 #[derive(Debug, Default)]
-pub struct HaChunkReader {
+pub struct HaTransferStreamDecoder {
     header: [u8; HEADER_BYTES],
     header_len: usize,
     phy_offset: u64,
     remaining_bytes: u32,
 }
 
-impl HaChunkReader {
+impl HaTransferStreamDecoder {
     /// Takes the next part off `input`; `None` if it needs more bytes.
     pub fn next<'a>(
         &mut self,
@@ -232,7 +232,7 @@ mod tests {
 
     /// Reads a stream and joins the data of each chunk, however the bytes were split.
     fn read(parts: &[&[u8]]) -> Vec<(u64, Vec<u8>)> {
-        let mut reader = HaChunkReader::default();
+        let mut reader = HaTransferStreamDecoder::default();
         let mut chunks: Vec<(u64, Vec<u8>)> = Vec::new();
         for part in parts {
             let mut input = *part;
@@ -300,7 +300,7 @@ mod tests {
         for (phy_offset, size) in [(-1i64, 5i32), (0, -1), (0, MAX_CHUNK as i32 + 1)] {
             let mut header = phy_offset.to_be_bytes().to_vec();
             header.extend_from_slice(&size.to_be_bytes());
-            let refused = HaChunkReader::default().next(&mut &header[..]);
+            let refused = HaTransferStreamDecoder::default().next(&mut &header[..]);
             assert_eq!(refused, Err(MalformedHaChunk { phy_offset, size }));
         }
     }

@@ -20,7 +20,7 @@ impl HaService {
     pub(crate) async fn retire(&self, broker: &BrokerState, deadline: Instant) {
         let end = broker.store.written_offset();
         let election_limit = broker.node.settings.election_timeout.duration() * 3 / 2;
-        let mut catch_up = SlaveCatchUpTracker::new(broker, end);
+        let mut catch_up = ShutdownSlaveCatchUpProgress::new(broker, end);
         let done = async {
             let Some(failover) = &self.failover else {
                 while broker.node.is_master() && !catch_up.check().await {
@@ -79,7 +79,7 @@ fn is_slave_behind(broker: &BrokerState, end: u64) -> bool {
 }
 
 /// The progress of a master's running slaves towards an offset of its log.
-struct SlaveCatchUpTracker<'a> {
+struct ShutdownSlaveCatchUpProgress<'a> {
     broker: &'a BrokerState,
     target_phy_offset: u64,
     /// Keeps its value while no name server answers.
@@ -87,7 +87,7 @@ struct SlaveCatchUpTracker<'a> {
     have_all_caught_up: bool,
 }
 
-impl<'a> SlaveCatchUpTracker<'a> {
+impl<'a> ShutdownSlaveCatchUpProgress<'a> {
     fn new(broker: &'a BrokerState, target_phy_offset: u64) -> Self {
         Self {
             broker,

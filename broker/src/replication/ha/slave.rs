@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
+use broker_core::node::role::{ReplicaRole, ReplicaRoleAndMasterInfo};
 use remoting::LogThrottle;
 use remoting::tls::MaybeTlsStream;
 use runtime::net::TcpStream;
@@ -20,7 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use super::divergence::{self, CommitLogComparison, PeerCommitLogChecksumClient};
 use super::error::ReplicationError;
 use super::peer::{self, PeerBrokerReplicationInfo};
-use super::protocol::{HaChunkReader, HaStreamEvent, HaStreamStartPosition};
+use super::protocol::{HaStreamEvent, HaStreamStartPosition, HaTransferStreamDecoder};
 use super::{HaContext, TICK};
 
 /// First pause before a new attempt to reach the master; each further pause is twice as long.
@@ -46,7 +46,7 @@ struct MasterEndpoints {
 }
 
 impl MasterEndpoints {
-    fn of(node: &HaContext, role: &ReplicaRoleState) -> Option<Self> {
+    fn of(node: &HaContext, role: &ReplicaRoleAndMasterInfo) -> Option<Self> {
         if role.role != ReplicaRole::Slave {
             return None;
         }
@@ -536,7 +536,7 @@ async fn cut_log(node: &HaContext, at: u64) -> Result<(), ReplicationError> {
         failover.distrust().await?;
     }
     let store = Arc::clone(&node.broker.store);
-    peer::RemoteEscapedMessageOffsets::forget(&node.broker);
+    peer::LocalOffsetsOfEscapedMessages::forget(&node.broker);
     let (bytes, is_emptied) = (store.written_offset() - at, at == store.min_phy_offset());
     if is_emptied && !node.broker.node.config().namesrv_addr.is_empty() {
         node.broker.metadata_sync.set_filling(true);
@@ -705,7 +705,7 @@ fn milliseconds(value: i32) -> Duration {
 /// Appends a master's stream to the store.
 struct HaStreamAppender<'a> {
     ha_context: &'a HaContext,
-    chunks: HaChunkReader,
+    chunks: HaTransferStreamDecoder,
     /// Data of this stream has been appended.
     has_appended: bool,
     /// The last [`HaStreamEvent::Confirm`] and [`HaStreamEvent::Ping`] that are not handled yet.
@@ -717,7 +717,7 @@ impl<'a> HaStreamAppender<'a> {
     fn new(node: &'a HaContext) -> Self {
         Self {
             ha_context: node,
-            chunks: HaChunkReader::default(),
+            chunks: HaTransferStreamDecoder::default(),
             has_appended: false,
             pending_confirm_offset: None,
             unanswered_ping_time_ms: None,

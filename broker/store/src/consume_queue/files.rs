@@ -41,7 +41,7 @@ impl OpenFileCache {
 }
 
 #[derive(Default)]
-pub(super) struct ConsumeQueueFlushState {
+pub(super) struct ConsumeQueuePendingFlushWork {
     /// Any file may contain data that an earlier process wrote and did not sync.
     pub(super) must_sync_all_files: bool,
     pub(super) unsynced_files: HashSet<(u64, u64, PathBuf)>,
@@ -162,7 +162,7 @@ impl ConsumeQueueStore {
 
     pub(super) fn write_queue(
         &self,
-        work: &mut ConsumeQueueFlushState,
+        work: &mut ConsumeQueuePendingFlushWork,
         queue: &ConsumeQueue,
     ) -> io::Result<()> {
         if queue.is_deleted() {

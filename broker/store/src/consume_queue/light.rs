@@ -21,11 +21,11 @@ use std::sync::atomic::Ordering;
 use runtime::sync::Mutex;
 
 use self::entry::{
-    CommitLogPointAtOrBeforeRecord, LightQueueJournalEntry, LightQueueJournalPayload,
-    LightQueueState, LightQueueUnit, MAX_ENTRY, best_link, levels,
+    LightQueueJournalEntry, LightQueueJournalOrderKey, LightQueueJournalPayload, LightQueueState,
+    LightQueueUnit, MAX_ENTRY, best_link, levels,
 };
 use self::journal::LightQueueJournal;
-use self::table::LightQueueSnapshotProgress;
+use self::table::LightQueueSnapshotBookkeeping;
 use super::{ConsumeQueue, CqUnit};
 use crate::commit_log::lmq::{REMOVED, is_light_queue, split_lite_queue};
 use crate::error::StoreError;
@@ -65,7 +65,7 @@ pub(crate) struct LightQueueIndex {
     indexes_non_lite_lmq: bool,
     journal: LightQueueJournal,
     /// Locked before `heads`, while the table is saved and the journal is cut or expired.
-    snapshot_progress: Mutex<LightQueueSnapshotProgress>,
+    snapshot_progress: Mutex<LightQueueSnapshotBookkeeping>,
     queue_states: Mutex<LightQueueStateTable>,
 }
 
@@ -78,7 +78,7 @@ struct LightQueueStateTable {
     /// All handles, the oldest first.
     handles_oldest_first: VecDeque<Arc<ConsumeQueue>>,
     /// How far the log has been read.
-    dispatched_until: CommitLogPointAtOrBeforeRecord,
+    dispatched_until: LightQueueJournalOrderKey,
 }
 
 #[derive(Default)]
@@ -172,12 +172,7 @@ impl LightQueueStateTable {
 impl LightQueueState {
     /// Adds a unit that is at this position of the journal. What it sets does not depend on what
     /// was there, so entries can be applied again to a table that has them already.
-    fn link(
-        &mut self,
-        position: u64,
-        order: CommitLogPointAtOrBeforeRecord,
-        unit: &LightQueueUnit,
-    ) {
+    fn link(&mut self, position: u64, order: LightQueueJournalOrderKey, unit: &LightQueueUnit) {
         if unit.is_first_in_queue {
             (self.min_offset, self.min_phy_offset) = (unit.queue_offset, order.position());
         }
@@ -306,7 +301,7 @@ impl LightQueueIndex {
     /// Adds a record's unit, or removes the queue if `offset` is [`REMOVED`]. Records must come in
     /// the order of the log, and only once.
     pub(crate) fn push(&self, queue_name: &str, offset: i64, unit: CqUnit, timestamp: i64) {
-        let log_point = CommitLogPointAtOrBeforeRecord::at(unit.phy_offset as u64);
+        let log_point = LightQueueJournalOrderKey::at(unit.phy_offset as u64);
         let mut heads = self.queue_states.lock();
         heads.dispatched_until = log_point;
         heads.update(queue_name, |head| {
@@ -350,7 +345,7 @@ impl LightQueueIndex {
 
     fn replace(
         &self,
-        log_point: CommitLogPointAtOrBeforeRecord,
+        log_point: LightQueueJournalOrderKey,
         queue_name: &str,
         head: &mut LightQueueState,
         new: LightQueueState,
@@ -387,13 +382,13 @@ impl LightQueueIndex {
     /// queue gets no file from this.
     pub(crate) fn cover(&self, position: u64) {
         let mut heads = self.queue_states.lock();
-        if heads.dispatched_until < CommitLogPointAtOrBeforeRecord::before(position) {
-            heads.dispatched_until = CommitLogPointAtOrBeforeRecord::before(position);
+        if heads.dispatched_until < LightQueueJournalOrderKey::before(position) {
+            heads.dispatched_until = LightQueueJournalOrderKey::before(position);
             self.append_progress(heads.dispatched_until);
         }
     }
 
-    fn append_progress(&self, log_point: CommitLogPointAtOrBeforeRecord) {
+    fn append_progress(&self, log_point: LightQueueJournalOrderKey) {
         if self.journal.end() > 0 || self.journal.has_files() {
             self.journal.append(&LightQueueJournalEntry {
                 commit_log_point: log_point,
@@ -506,7 +501,7 @@ fn seek(
     queue: &str,
     (from, links): (i64, &[u64]),
     target: i64,
-) -> io::Result<(CommitLogPointAtOrBeforeRecord, LightQueueUnit)> {
+) -> io::Result<(LightQueueJournalOrderKey, LightQueueUnit)> {
     let mut buffer = [0; MAX_ENTRY];
     let mut next = best_link(from, links, target);
     while let Some((position, offset)) = next {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use broker::replication::ha::protocol::{
-    HEADER_BYTES, HaChunkReader, HaStreamEvent, encode_header,
+    HEADER_BYTES, HaStreamEvent, HaTransferStreamDecoder, encode_header,
 };
 use broker::{Broker, BrokerConfig};
 use broker_core::leadership::Leadership;
@@ -70,7 +70,7 @@ fn sent_by_master(recording: &[RecordedRead]) -> Vec<u8> {
 
 /// All chunks with their positions, without heartbeats.
 fn chunks(mut stream: &[u8]) -> Vec<(u64, Vec<u8>)> {
-    let (mut reader, mut chunks) = (HaChunkReader::default(), Vec::new());
+    let (mut reader, mut chunks) = (HaTransferStreamDecoder::default(), Vec::new());
     while let Some(piece) = reader.next(&mut stream).unwrap() {
         match piece {
             HaStreamEvent::Confirm(_) | HaStreamEvent::Ping(_) => panic!("the roles are fixed"),
@@ -188,7 +188,7 @@ async fn a_slave_answers_as_upstream_did(server: &str) {
     let expected = reports(&recording);
     assert_eq!(report(&mut stream).await, expected[0]);
     let mut seen = vec![expected[0]];
-    let (mut sent, mut end) = (HaChunkReader::default(), 0);
+    let (mut sent, mut end) = (HaTransferStreamDecoder::default(), 0);
     for read in recording.iter().filter(|r| !r.from_slave) {
         stream.write_all(&read.bytes).await.unwrap();
         let mut input = &read.bytes[..];

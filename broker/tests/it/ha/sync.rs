@@ -48,7 +48,8 @@ impl FakeSlave {
                 }
             };
             let taking = async {
-                let mut chunks = broker::replication::ha::protocol::HaChunkReader::default();
+                let mut chunks =
+                    broker::replication::ha::protocol::HaTransferStreamDecoder::default();
                 let mut input = vec![0; 64 << 10];
                 while let Ok(n @ 1..) = reader.read(&mut input).await {
                     let mut bytes = &input[..n];

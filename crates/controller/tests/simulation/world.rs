@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use controller::election::{Controller, ControllerAdminError, MasterPromotionOutcome};
 use controller::epochs::MasterEpochHistory;
-use controller::in_sync::SlaveConnectionId;
+use controller::in_sync::SlaveReplicationConnectionId;
 use controller::member::{AssignedReplicaRole, ReplicaFailoverStateMachine, StoredReplicaState};
 use controller::table::{BrokerGroupStateCompareAndSet, BrokerGroupStateTable};
 use fastrand::Rng;
@@ -86,7 +86,7 @@ struct Stream {
     slave: usize,
     slave_session: u64,
     epoch: u64,
-    connection: SlaveConnectionId,
+    connection: SlaveReplicationConnectionId,
     next: usize,
     heard_at: Duration,
     down: VecDeque<(Vec<u64>, u64, Duration)>,

@@ -5,14 +5,14 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use super::{APPEND_BYTES, RaftCommitWatermark, RaftMember, RaftMemberError};
 use crate::entry::{HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog};
 use crate::gate::RaftProposalRejection;
-use crate::message::{MAX_ENTRIES, RaftSnapshot};
+use crate::message::{MAX_ENTRIES, RaftSnapshotMetadata};
 use crate::storage::to_entry;
 
 /// The entries, frames and snapshot of a message that are not yet in the log.
 pub(super) struct ReceivedRaftEntries<'a> {
     pub(super) entries: &'a [RaftEntryDescriptor],
     pub(super) frames: &'a [u8],
-    pub(super) snapshot: Option<&'a RaftSnapshot>,
+    pub(super) snapshot: Option<&'a RaftSnapshotMetadata>,
 }
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {

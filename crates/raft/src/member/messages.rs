@@ -8,7 +8,7 @@ use super::{APPEND_BYTES, RaftMember};
 use crate::entry::{
     HardStateStore, MAX_MEMBERS, RaftEntryDescriptor, RaftEntryLog, RaftMemberDataLossState,
 };
-use crate::message::{MAX_ENTRIES, RaftPeerMessage, RaftPeerMessageType, RaftSnapshot};
+use crate::message::{MAX_ENTRIES, RaftPeerMessage, RaftPeerMessageType, RaftSnapshotMetadata};
 use crate::storage::{to_conf_state, to_entry};
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
@@ -139,7 +139,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 else {
                     return;
                 };
-                ours.snapshot = Some(Box::new(RaftSnapshot {
+                ours.snapshot = Some(Box::new(RaftSnapshotMetadata {
                     compaction_point: base,
                     membership,
                 }));
@@ -257,7 +257,7 @@ fn to_kind(kind: MessageType) -> Option<RaftPeerMessageType> {
 pub(super) fn to_raft(
     m: RaftPeerMessage,
     entries: &[RaftEntryDescriptor],
-    snapshot: Option<&RaftSnapshot>,
+    snapshot: Option<&RaftSnapshotMetadata>,
 ) -> Message {
     let mut to = Message::default();
     to.set_msg_type(match m.kind {

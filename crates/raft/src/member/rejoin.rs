@@ -6,7 +6,7 @@ use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
 use super::{HEARTBEAT_TICKS, RaftMember, RaftMemberError};
 use crate::entry::{HardStateStore, RaftEntryLog, RaftMemberDataLossState};
 use crate::gate::RaftProposalRejection;
-use crate::message::{RaftPeerMessage, RaftPeerMessageType, RaftSnapshot};
+use crate::message::{RaftPeerMessage, RaftPeerMessageType, RaftSnapshotMetadata};
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Lets this member vote and acknowledge from now on.
@@ -91,7 +91,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             if let Some(membership) = hard.conf_at(0).cloned() {
                 let mut place = RaftPeerMessage::new(RaftPeerMessageType::Snapshot, self.id, from);
                 place.term = self.raw_node.raft.term;
-                place.snapshot = Some(Box::new(RaftSnapshot {
+                place.snapshot = Some(Box::new(RaftSnapshotMetadata {
                     compaction_point: base,
                     membership,
                 }));
@@ -206,7 +206,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.save()
     }
 
-    pub(super) fn begin_anew(&mut self, snapshot: &RaftSnapshot) -> Result<(), RaftMemberError> {
+    pub(super) fn begin_anew(
+        &mut self,
+        snapshot: &RaftSnapshotMetadata,
+    ) -> Result<(), RaftMemberError> {
         self.acks_awaiting_persist.clear();
         for record in &mut self.unpersisted_ready_and_last_index {
             record.1 = 0;

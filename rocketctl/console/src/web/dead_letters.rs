@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::check_name;
 use super::messages::{find, read};
-use super::mutation::{ClusterChangeFormRequest, ClusterChangeOutcome, ClusterChangeResultsPage};
+use super::mutation::{ClusterChangeFormRequest, ClusterChangeResultsPage, PerTargetChangeOutcome};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::topics::{ConsoleSendError, PRODUCER, encoded, route, send_outcome, stats};
 use crate::cache::{AdminResponseCacheReader, LIST_TTL};
@@ -153,7 +153,7 @@ pub(super) async fn resend(
     let mut results = Vec::new();
     for place in chosen {
         let sent = resend_one(&change.context, &cache, &group, place, for_all).await;
-        results.push(ClusterChangeOutcome::new(place, sent));
+        results.push(PerTargetChangeOutcome::new(place, sent));
     }
     let back = format!("/letters/{}", encoded(&group));
     change.results(&ClusterChangeResultsPage::new(

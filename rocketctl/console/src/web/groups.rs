@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::check_name;
 use super::locale::DisplayLocale;
-use super::mutation::{ClusterChangeFormRequest, ClusterChangeOutcome, ClusterChangeResultsPage};
+use super::mutation::{ClusterChangeFormRequest, ClusterChangeResultsPage, PerTargetChangeOutcome};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::topics::{encoded, route};
 use crate::cache::{AdminResponseCacheReader, DETAIL_TTL, LIST_TTL};
@@ -259,12 +259,12 @@ pub(super) async fn reset(Path(group): Path<String>, change: ClusterChangeFormRe
         match outcome {
             Ok(queues) => results.extend(queues.into_iter().map(|reset| {
                 let target = format!("{broker} {}", reset.queue.queue_id);
-                ClusterChangeOutcome::new(
+                PerTargetChangeOutcome::new(
                     target,
                     Ok::<_, AdminError>(reset.new_consumer_offset.to_string()),
                 )
             })),
-            Err(error) => results.push(ClusterChangeOutcome::new(broker, Err(error))),
+            Err(error) => results.push(PerTargetChangeOutcome::new(broker, Err(error))),
         }
     }
     visit.cluster.invalidate(&group);

@@ -150,18 +150,18 @@ pub(super) struct ClusterChangeResultsPage {
     /// The page to go on with, without prefix.
     pub(super) back: String,
     pub(super) failed: usize,
-    pub(super) results: Vec<ClusterChangeOutcome>,
+    pub(super) results: Vec<PerTargetChangeOutcome>,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct ClusterChangeOutcome {
+pub(super) struct PerTargetChangeOutcome {
     pub(super) target: String,
     pub(super) done: bool,
     pub(super) detail: String,
 }
 
-impl ClusterChangeOutcome {
+impl PerTargetChangeOutcome {
     pub(super) fn new<E: std::fmt::Display>(
         target: impl Into<String>,
         result: Result<String, E>,
@@ -179,7 +179,7 @@ impl ClusterChangeResultsPage {
         title: &'static str,
         subject: &str,
         back: String,
-        results: Vec<ClusterChangeOutcome>,
+        results: Vec<PerTargetChangeOutcome>,
     ) -> Self {
         Self {
             title,

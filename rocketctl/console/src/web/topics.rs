@@ -14,7 +14,7 @@ use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig, TopicRouteData, TopicSt
 use protocol::message::{property, push_property};
 use serde::Serialize;
 
-use super::mutation::{ClusterChangeFormRequest, ClusterChangeOutcome, ClusterChangeResultsPage};
+use super::mutation::{ClusterChangeFormRequest, ClusterChangeResultsPage, PerTargetChangeOutcome};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::{check_name, lite};
 use crate::cache::{AdminResponseCacheReader, CachedAdminResponse, DETAIL_TTL, LIST_TTL};
@@ -433,7 +433,7 @@ pub(super) async fn send(Path(name): Path<String>, change: ClusterChangeFormRequ
         "Send message",
         &name,
         back,
-        vec![ClusterChangeOutcome::new(target, result)],
+        vec![PerTargetChangeOutcome::new(target, result)],
     ))
 }
 
@@ -456,7 +456,7 @@ pub(super) fn encoded(name: &str) -> String {
 fn outcomes<T>(
     brokers: Vec<String>,
     report: TopicChangeResultsByServer<T>,
-) -> Vec<ClusterChangeOutcome> {
+) -> Vec<PerTargetChangeOutcome> {
     let name_servers = report
         .name_server_result
         .map(|result| ("name servers".to_owned(), result.map(drop)));
@@ -464,6 +464,6 @@ fn outcomes<T>(
         .into_iter()
         .zip(report.broker_results)
         .chain(name_servers)
-        .map(|(server, result)| ClusterChangeOutcome::new(server, result.map(|()| String::new())))
+        .map(|(server, result)| PerTargetChangeOutcome::new(server, result.map(|()| String::new())))
         .collect()
 }

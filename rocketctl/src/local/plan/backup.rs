@@ -13,7 +13,7 @@ use operator_core::build::{BACKUP_PORT, DesiredKubeObjects, RESTORE};
 
 use super::{LocalPodWithAddress, environment, expand, map_argument, pod_spec};
 use crate::state::BUCKETS;
-use crate::state::network::LocalPodAddresses;
+use crate::state::network::LocalPodAddressAllocator;
 use crate::state::secrets::KubeSecretsByName;
 
 /// The place of the sidecar's port among those of its pod, behind the broker's.
@@ -40,7 +40,7 @@ pub(super) struct LocalHelperContainerPlanner<'a> {
     pub(super) all_pods: &'a [LocalPodWithAddress<'a>],
     pub(super) objects: &'a DesiredKubeObjects,
     pub(super) secrets: &'a KubeSecretsByName,
-    pub(super) addresses: &'a LocalPodAddresses,
+    pub(super) addresses: &'a LocalPodAddressAllocator,
     pub(super) directory: &'a Path,
 }
 

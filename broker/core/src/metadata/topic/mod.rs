@@ -35,7 +35,7 @@ use crate::config_file::ConfigFileWriter;
 use crate::metadata::changes::{MetadataChange, UnloggedMetadataChanges};
 use crate::node::registrar::NamesrvRegistrar;
 use crate::node::stats::{BrokerStatsManager, ConsumerGroupGetStats, TopicStats};
-use crate::quota::{QuotaLimiter, QuotaScope, RequestQuotas};
+use crate::quota::{QuotaLimiter, QuotaScope, UserAndTopicQuotaLimiters};
 
 /// The topic with waiting delayed messages; it has one queue for each delay level.
 pub const SCHEDULE_TOPIC: &str = "SCHEDULE_TOPIC_XXXX";
@@ -199,8 +199,11 @@ impl Topic {
 
     /// The quotas of a request for this topic, whose user has the quota `user`.
     #[inline]
-    pub fn quotas<'a>(&'a self, user: Option<&'a Arc<QuotaLimiter>>) -> RequestQuotas<'a> {
-        RequestQuotas {
+    pub fn quotas<'a>(
+        &'a self,
+        user: Option<&'a Arc<QuotaLimiter>>,
+    ) -> UserAndTopicQuotaLimiters<'a> {
+        UserAndTopicQuotaLimiters {
             user: user.map(Arc::as_ref),
             topic: self.quota.as_deref(),
         }
@@ -925,7 +928,7 @@ mod tests {
         directory: tempfile::TempDir,
         config_writer: Arc<ConfigFileWriter>,
         // Keeps the registrar's channel open.
-        _pending: crate::node::registrar::NamesrvRegistrarCommandReceiver,
+        _pending: crate::node::registrar::NamesrvRegistrationWorkerInputs,
         registrar: NamesrvRegistrar,
         config: BrokerConfig,
     }

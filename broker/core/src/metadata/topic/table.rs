@@ -169,7 +169,7 @@ impl TopicTable {
     pub fn wrapper<'a>(&'a self, topics: &'a [Arc<Topic>]) -> impl Serialize + 'a {
         TopicConfigTableJsonView {
             data_version: &self.version,
-            topic_config_table: TopicRows(topics),
+            topic_config_table: TopicConfigTableSerializer(topics),
         }
     }
 }
@@ -185,8 +185,8 @@ pub(super) struct TopicsJsonFile {
 }
 
 fn rows<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<TopicConfig>, D::Error> {
-    struct TopicRows;
-    impl<'de> Visitor<'de> for TopicRows {
+    struct TopicConfigTableVisitor;
+    impl<'de> Visitor<'de> for TopicConfigTableVisitor {
         type Value = Vec<TopicConfig>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -202,19 +202,19 @@ fn rows<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<TopicConfig>, 
             Ok(rows)
         }
     }
-    deserializer.deserialize_map(TopicRows)
+    deserializer.deserialize_map(TopicConfigTableVisitor)
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct TopicConfigTableJsonView<'a> {
     data_version: &'a DataVersion,
-    topic_config_table: TopicRows<'a>,
+    topic_config_table: TopicConfigTableSerializer<'a>,
 }
 
-struct TopicRows<'a>(&'a [Arc<Topic>]);
+struct TopicConfigTableSerializer<'a>(&'a [Arc<Topic>]);
 
-impl Serialize for TopicRows<'_> {
+impl Serialize for TopicConfigTableSerializer<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.iter().map(|topic| (topic.name(), &topic.config)))
     }

@@ -22,13 +22,13 @@ const BLOCK_BYTES: usize = 4 << 10;
 
 /// The content of the files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct PersistedReplicaMetadata {
+pub(super) struct PersistedReplicaIdEpochsAndState {
     pub(super) id: ReplicaId,
     pub(super) epochs: MasterEpochHistory,
     pub(super) state: StoredReplicaState,
 }
 
-impl PersistedReplicaMetadata {
+impl PersistedReplicaIdEpochsAndState {
     pub(super) fn of(member: &ReplicaFailoverStateMachine) -> Self {
         Self {
             id: member.id(),
@@ -46,7 +46,7 @@ pub(crate) struct ReplicaStateFiles {
     state_path: PathBuf,
     /// `cluster#name#`, with which `brokerIdentity` begins.
     cluster_and_broker_name_prefix: String,
-    saved: PersistedReplicaMetadata,
+    saved: PersistedReplicaIdEpochsAndState,
 }
 
 impl ReplicaStateFiles {
@@ -64,7 +64,7 @@ impl ReplicaStateFiles {
                 "{}#{}#",
                 config.broker_cluster_name, config.broker_name
             ),
-            saved: PersistedReplicaMetadata::default(),
+            saved: PersistedReplicaIdEpochsAndState::default(),
         }
     }
 
@@ -85,7 +85,10 @@ impl ReplicaStateFiles {
     }
 
     /// Reads the files.
-    pub(super) fn load(&mut self, store: &MessageStore) -> io::Result<PersistedReplicaMetadata> {
+    pub(super) fn load(
+        &mut self,
+        store: &MessageStore,
+    ) -> io::Result<PersistedReplicaIdEpochsAndState> {
         let id = |text: &str| {
             let id = text
                 .trim()
@@ -97,7 +100,7 @@ impl ReplicaStateFiles {
                 )
             })
         };
-        self.saved = PersistedReplicaMetadata {
+        self.saved = PersistedReplicaIdEpochsAndState {
             id: read(&self.identity_path, id)?,
             epochs: self.read_epochs()?,
             state: read(&self.state_path, |text| serde_json::from_str(text))?,
@@ -133,7 +136,7 @@ impl ReplicaStateFiles {
         self.epochs_path.with_added_extension("bak")
     }
 
-    pub(super) fn is_saved(&self, content: &PersistedReplicaMetadata) -> bool {
+    pub(super) fn is_saved(&self, content: &PersistedReplicaIdEpochsAndState) -> bool {
         self.saved == *content
     }
 
@@ -142,7 +145,7 @@ impl ReplicaStateFiles {
     }
 
     /// Writes and syncs the files that have changed.
-    pub(super) fn save(&mut self, content: &PersistedReplicaMetadata) -> io::Result<()> {
+    pub(super) fn save(&mut self, content: &PersistedReplicaIdEpochsAndState) -> io::Result<()> {
         if content.id != self.saved.id {
             let identity = format!("{}{}", self.cluster_and_broker_name_prefix, content.id);
             write(&self.identity_path, identity.as_bytes())?;
@@ -260,7 +263,7 @@ mod tests {
             epochs_path: directory.path().join("epochs"),
             state_path: PathBuf::new(),
             cluster_and_broker_name_prefix: String::new(),
-            saved: PersistedReplicaMetadata::default(),
+            saved: PersistedReplicaIdEpochsAndState::default(),
         };
         assert_eq!(files.read_epochs().unwrap().highest(), 0);
         fs::create_dir(files.epochs_backup()).unwrap();

@@ -35,11 +35,11 @@ const FORWARDING_TIMEOUTS: u32 = 5;
 struct ControllerLeaderRoute {
     /// The index of the last known leader in `controllerAddr`.
     leader_address_index: usize,
-    forwarder: Option<HeartbeatForwardingController>,
+    forwarder: Option<HeartbeatRelayRoute>,
 }
 
 /// A follower that forwards heartbeats to a leader that this member does not reach.
-struct HeartbeatForwardingController {
+struct HeartbeatRelayRoute {
     address: String,
     /// The leader's id in `controllerDLegerPeers`.
     leader_id: String,
@@ -139,9 +139,8 @@ async fn send(
     let request = RemotingCommand::request(request_code::CONTROLLER_MEMBER_HEARTBEAT);
     let request = request.json_body(report);
     let mut reason = ControllerHeartbeatError::NoLeader;
-    let is_expired = |known: &mut HeartbeatForwardingController| {
-        known.expires_at.is_none_or(|at| at <= Instant::now())
-    };
+    let is_expired =
+        |known: &mut HeartbeatRelayRoute| known.expires_at.is_none_or(|at| at <= Instant::now());
     let was_forwarded = route.forwarder.take_if(is_expired).is_some();
     if let Some(result) = forward(failover, route, &request).await {
         return result;
@@ -154,7 +153,7 @@ async fn send(
             Ok(response) if response.code == response_code::CONTROLLER_NOT_LEADER => {
                 let header = response.header::<GetMetaDataResponseHeader>();
                 if let Some(leader_id) = header.ok().and_then(|h| h.controller_leader_id) {
-                    forwarder = Some(HeartbeatForwardingController {
+                    forwarder = Some(HeartbeatRelayRoute {
                         address: address.clone(),
                         leader_id,
                         // One round also misses a leader that is elected during it. Only on a direct

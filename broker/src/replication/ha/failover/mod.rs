@@ -17,10 +17,10 @@ use broker_core::BrokerState;
 use broker_core::leadership::Leadership;
 use broker_core::node::role::{MasterAddress, ReplicaRole};
 use broker_core::replication::election::{
-    ControllerModeReplicaState, is_synchronous, required_replicas,
+    FailoverAndHeartbeatState, is_synchronous, required_replicas,
 };
 use controller::HEARTBEAT_INTERVAL;
-use controller::in_sync::{ReplicationWatermarks, SyncStateSetTracker};
+use controller::in_sync::{MasterAckAndReadLimits, SyncStateSetTracker};
 use controller::member::{AssignedReplicaRole, ReplicaFailoverStateMachine};
 use protocol::controller::{ReplicaAddresses, ReplicaHeartbeat, ReportedReplicaRole};
 use remoting::{LogThrottle, RemotingClient};
@@ -29,13 +29,13 @@ use runtime::task::spawn_blocking;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-use self::files::PersistedReplicaMetadata;
+use self::files::PersistedReplicaIdEpochsAndState;
 pub(crate) use self::files::ReplicaStateFiles;
 
 /// The running part of a member.
 pub(crate) struct ControllerModeFailoverService {
     broker: Arc<BrokerState>,
-    replica_state: Arc<ControllerModeReplicaState>,
+    replica_state: Arc<FailoverAndHeartbeatState>,
     controller_addresses: Vec<String>,
     client: RemotingClient,
     /// Locked on threads that may block.
@@ -79,7 +79,7 @@ impl ControllerModeFailoverService {
         let member = ReplicaFailoverStateMachine::new(identity, content.state, content.epochs);
         let shared = broker
             .controller_mode_state
-            .get_or_init(|| Arc::new(ControllerModeReplicaState::new(member)));
+            .get_or_init(|| Arc::new(FailoverAndHeartbeatState::new(member)));
         Ok(Some(Self {
             broker: Arc::clone(broker),
             replica_state: Arc::clone(shared),
@@ -93,7 +93,7 @@ impl ControllerModeFailoverService {
         }))
     }
 
-    pub(super) fn election(&self) -> &ControllerModeReplicaState {
+    pub(super) fn election(&self) -> &FailoverAndHeartbeatState {
         &self.replica_state
     }
 
@@ -158,7 +158,7 @@ impl ControllerModeFailoverService {
     /// Returns when the member's current state is on disk.
     pub(super) async fn save(&self) -> io::Result<()> {
         let is_saved = |files: MutexGuard<'_, ReplicaStateFiles>| {
-            files.is_saved(&PersistedReplicaMetadata::of(&self.member()))
+            files.is_saved(&PersistedReplicaIdEpochsAndState::of(&self.member()))
         };
         if self.files.try_lock().is_some_and(is_saved) {
             return Ok(());
@@ -176,10 +176,10 @@ impl ControllerModeFailoverService {
 
     fn save_blocking(
         files: &Mutex<ReplicaStateFiles>,
-        shared: &ControllerModeReplicaState,
+        shared: &FailoverAndHeartbeatState,
     ) -> io::Result<()> {
         let mut files = files.lock();
-        let content = PersistedReplicaMetadata::of(&shared.replica());
+        let content = PersistedReplicaIdEpochsAndState::of(&shared.replica());
         files.save(&content)
     }
 
@@ -269,7 +269,7 @@ impl ControllerModeFailoverService {
         &self,
         epoch: u64,
         change: impl FnOnce(&mut SyncStateSetTracker) -> T,
-    ) -> Option<(T, ReplicationWatermarks)> {
+    ) -> Option<(T, MasterAckAndReadLimits)> {
         let BrokerState {
             node,
             store,

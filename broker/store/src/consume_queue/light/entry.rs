@@ -125,7 +125,7 @@ impl LightQueueState {
     }
 }
 
-/// One message of a light queue. Its record is at the [`CommitLogPointAtOrBeforeRecord::position`]
+/// One message of a light queue. Its record is at the [`LightQueueJournalOrderKey::position`]
 /// of the entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LightQueueUnit {
@@ -161,9 +161,9 @@ pub(super) enum LightQueueJournalPayload {
 
 /// A place in the log: at a record, or before it. Orders never decrease within the journal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct CommitLogPointAtOrBeforeRecord(u64);
+pub(super) struct LightQueueJournalOrderKey(u64);
 
-impl CommitLogPointAtOrBeforeRecord {
+impl LightQueueJournalOrderKey {
     pub(super) fn before(position: u64) -> Self {
         Self(position.saturating_mul(2))
     }
@@ -179,7 +179,7 @@ impl CommitLogPointAtOrBeforeRecord {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LightQueueJournalEntry<'a> {
-    pub(super) commit_log_point: CommitLogPointAtOrBeforeRecord,
+    pub(super) commit_log_point: LightQueueJournalOrderKey,
     pub(super) queue_name: &'a str,
     pub(super) payload: LightQueueJournalPayload,
 }
@@ -267,10 +267,7 @@ impl<'a> LightQueueJournalEntry<'a> {
             return None;
         }
         let mut fields = JournalEntryFieldReader(content.get(2..content.len().checked_sub(2)?)?);
-        let ([kind], log_point) = (
-            fields.take()?,
-            CommitLogPointAtOrBeforeRecord(fields.u64()?),
-        );
+        let ([kind], log_point) = (fields.take()?, LightQueueJournalOrderKey(fields.u64()?));
         let change = match kind {
             1 | 2 => {
                 let queue_offset = fields.i64().filter(|n| (0..i64::MAX).contains(n))?;
@@ -330,7 +327,7 @@ mod tests {
             LightQueueJournalPayload::TableEnd(LightQueueSnapshotJournalPositions::default()),
         ] {
             let entry = LightQueueJournalEntry {
-                commit_log_point: CommitLogPointAtOrBeforeRecord::at(77),
+                commit_log_point: LightQueueJournalOrderKey::at(77),
                 queue_name: &queue,
                 payload: change,
             };

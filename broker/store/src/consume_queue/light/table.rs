@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io;
 
 use super::entry::{
-    CommitLogPointAtOrBeforeRecord, LightQueueJournalEntry, LightQueueJournalPayload,
+    LightQueueJournalEntry, LightQueueJournalOrderKey, LightQueueJournalPayload,
     LightQueueSnapshotJournalPositions, LightQueueState, MAX_ENTRY, TRAILER,
 };
 use super::journal::scan;
@@ -26,7 +26,7 @@ const MIN_JOURNAL_BYTES: u64 = 32 << 20;
 const BYTES_PER_QUEUE: u64 = 64;
 
 #[derive(Default)]
-pub(super) struct LightQueueSnapshotProgress {
+pub(super) struct LightQueueSnapshotBookkeeping {
     saved_journal_positions: LightQueueSnapshotJournalPositions,
     /// Where the journal ended at the last attempt to save.
     journal_end_at_last_attempt: u64,
@@ -68,7 +68,7 @@ impl LightQueueIndex {
             self.clear()?;
             // An index without files would pass for that of a store without light queues.
             self.journal.append(&LightQueueJournalEntry {
-                commit_log_point: CommitLogPointAtOrBeforeRecord::default(),
+                commit_log_point: LightQueueJournalOrderKey::default(),
                 queue_name: "",
                 payload: LightQueueJournalPayload::Progress,
             });
@@ -79,7 +79,7 @@ impl LightQueueIndex {
             };
         };
         *self.queue_states.lock() = heads;
-        *self.snapshot_progress.lock() = LightQueueSnapshotProgress {
+        *self.snapshot_progress.lock() = LightQueueSnapshotBookkeeping {
             saved_journal_positions: saved,
             journal_end_at_last_attempt: saved.fully_included_until,
             expired_until_journal_position: saved.expiry_applied_until,
@@ -124,7 +124,7 @@ impl LightQueueIndex {
     /// `cut` is where the journal ends, if the caller is about to cut it there.
     fn save(
         &self,
-        table: &mut LightQueueSnapshotProgress,
+        table: &mut LightQueueSnapshotBookkeeping,
         cut: Option<u64>,
     ) -> Result<(), StoreError> {
         let journal = &self.journal;
@@ -184,7 +184,7 @@ impl LightQueueIndex {
         (heads.queues_by_name).visit_page(parent, cursor, PAGE_QUEUES, |queue_name, row| {
             if row.state.max_offset > 0 {
                 let entry = LightQueueJournalEntry {
-                    commit_log_point: CommitLogPointAtOrBeforeRecord::default(),
+                    commit_log_point: LightQueueJournalOrderKey::default(),
                     queue_name,
                     payload: LightQueueJournalPayload::Head(row.state.clone(), None),
                 };
@@ -239,7 +239,7 @@ impl LightQueueIndex {
     /// meanwhile.
     pub(crate) fn truncate_to(&self, position: u64, log_min: u64) -> Result<(), StoreError> {
         let mut table = self.snapshot_progress.lock();
-        let order = CommitLogPointAtOrBeforeRecord::before(position);
+        let order = LightQueueJournalOrderKey::before(position);
         if self.queue_states.lock().dispatched_until > order {
             let mut end = self.journal.end();
             while let Some(start) = self.undo_last(end, order, log_min)? {
@@ -267,7 +267,7 @@ impl LightQueueIndex {
         Ok(())
     }
 
-    fn remove_table(&self, table: &mut LightQueueSnapshotProgress) -> Result<(), StoreError> {
+    fn remove_table(&self, table: &mut LightQueueSnapshotBookkeeping) -> Result<(), StoreError> {
         fs::remove_file(self.journal.dir.join(TABLE)).map_err(self.journal.error("remove"))?;
         (
             table.saved_journal_positions,
@@ -281,7 +281,7 @@ impl LightQueueIndex {
     fn undo_last(
         &self,
         end: u64,
-        kept: CommitLogPointAtOrBeforeRecord,
+        kept: LightQueueJournalOrderKey,
         log_min: u64,
     ) -> Result<Option<u64>, StoreError> {
         if end <= self.journal.start() {
@@ -356,7 +356,7 @@ impl LightQueueIndex {
         }
         drop(heads);
         self.sync_next_offsets();
-        *table = LightQueueSnapshotProgress::default();
+        *table = LightQueueSnapshotBookkeeping::default();
         self.journal.clear()
     }
 }
