@@ -4,12 +4,12 @@ use std::io;
 use std::sync::Arc;
 
 use broker_core::BrokerState;
-use broker_core::service::{ServiceExecutionMode, ServiceRunner};
+use broker_core::service::{ServiceRunner, ThreadedOrManualServiceMode};
 
 use crate::master_services::{MasterOnlyServices, MasterServiceSupervisor};
 use crate::replication::acting_master::SlaveActingMasterService;
 use crate::retention::compaction::CompactionService;
-use crate::state_log::StateLogService;
+use crate::state_log::StateLogSyncAndExportService;
 
 pub(crate) struct BackgroundServices {
     state: Arc<BrokerState>,
@@ -25,9 +25,9 @@ impl BackgroundServices {
     /// A broker whose store has no threads is simulated, and its services have none either.
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         let executor = if state.store.config().spawns_background_threads {
-            ServiceExecutionMode::Threads(Arc::clone(&state.node.clock))
+            ThreadedOrManualServiceMode::Threads(Arc::clone(&state.node.clock))
         } else {
-            ServiceExecutionMode::Manual
+            ThreadedOrManualServiceMode::Manual
         };
         let runner = |name| ServiceRunner::new(name, executor.clone());
         Self {
@@ -52,7 +52,8 @@ impl BackgroundServices {
         if let Some(acting_master) = SlaveActingMasterService::of_slave(state, &self.master_only) {
             self.acting_master.start(acting_master)?;
         }
-        self.state_log.start(StateLogService::new(state))
+        self.state_log
+            .start(StateLogSyncAndExportService::new(state))
     }
 
     /// Stops all services. `stop_replication` is called before the last step of the state log,

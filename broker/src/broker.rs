@@ -196,7 +196,7 @@ impl Broker {
             let address = SocketAddr::new(settings.bind_address, group.port);
             let ready = dledger::service::prepare(group, directory.clone(), address)
                 .map_err(|source| BrokerStartError::Bind { address, source })?;
-            store_config.raft_log = Some(store::RaftLogConfig {
+            store_config.raft_log = Some(store::RaftLogOpenState {
                 committed_phy_offset: ready.committed_phy_offset,
             });
             prepared = Some(ready);

@@ -7,7 +7,8 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::service::{
-    Service, ServiceExecutionMode, ServiceNextStepSchedule, ServiceRunner, ServiceWakeupSignal,
+    Service, ServiceNextStepSchedule, ServiceRunner, ServiceWakeupSignal,
+    ThreadedOrManualServiceMode,
 };
 
 use crate::pop::revive::PopReviveService;
@@ -25,7 +26,7 @@ pub struct MasterOnlyServices {
 }
 
 impl MasterOnlyServices {
-    pub(crate) fn new(state: &Arc<BrokerState>, executor: &ServiceExecutionMode) -> Self {
+    pub(crate) fn new(state: &Arc<BrokerState>, executor: &ThreadedOrManualServiceMode) -> Self {
         let runner = |name| ServiceRunner::new(name, executor.clone());
         Self {
             state: Arc::clone(state),

@@ -17,14 +17,14 @@ const TICK: Duration = Duration::from_millis(200);
 const EXPORT_BYTES_PER_SECOND: u64 = 8 * 1024;
 
 /// See the description of this file.
-pub(crate) struct StateLogService {
+pub(crate) struct StateLogSyncAndExportService {
     state: Arc<BrokerState>,
     expiry: LiteTopicExpiryScanner,
     /// On the monotonic clock.
     config_json_exported_at: Duration,
 }
 
-impl Service for StateLogService {
+impl Service for StateLogSyncAndExportService {
     fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         self.state.state_log.signal()
     }
@@ -49,7 +49,7 @@ impl Service for StateLogService {
     }
 }
 
-impl StateLogService {
+impl StateLogSyncAndExportService {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         Self {
             state: Arc::clone(state),

@@ -31,7 +31,7 @@ use operator_core::plan::{
 };
 use operator_core::validate::OperatorDefaults;
 use operator_executor::{AdminRequestError, ClusterAdmin, is_master};
-use protocol::controller::ReportedReplicaRole;
+use protocol::controller::ReplicaActivityInEpoch;
 use remoting::RemotingClient;
 use serde_json::{Value, json};
 
@@ -503,7 +503,7 @@ impl FakeKubeState {
         }
         if let Some(member) = self.member_status(pod) {
             let in_sync = member.state.map(|state| state.in_sync).unwrap_or_default();
-            return member.report.activity != ReportedReplicaRole::Waiting
+            return member.report.activity != ReplicaActivityInEpoch::Waiting
                 && in_sync.contains(&member.report.id);
         }
         if !file.contains_key("enableDLegerCommitLog") {

@@ -8,7 +8,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::backup::BackupCommand;
-use crate::client::{CliClientCredentials, block_on, connect_as};
+use crate::client::{CliCredentialSources, block_on, connect_as};
 use crate::console::{self, ConsoleArgs};
 use crate::convert::ConvertToRocketClusterArgs;
 use crate::global_args::GlobalArgs;
@@ -214,7 +214,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     // Backups connect to no RocketMQ server, so they need no user. The sidecar has a secret key
     // without an access key, to verify the operator's requests.
     if !matches!(cli.command, Command::Backup(_) | Command::Completion { .. }) {
-        connect_as(CliClientCredentials {
+        connect_as(CliCredentialSources {
             prefers_local_credentials: matches!(cli.command, Command::Up(_) | Command::Status(_)),
             ..global.identity()?
         });

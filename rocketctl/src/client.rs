@@ -17,7 +17,7 @@ pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 
 /// As whom this process connects to servers.
 #[derive(Clone, Default)]
-pub(crate) struct CliClientCredentials {
+pub(crate) struct CliCredentialSources {
     /// What the user says.
     pub(crate) user_supplied_config: ClientConfig,
     /// The local clusters, whose users and certificates need not be given.
@@ -26,10 +26,10 @@ pub(crate) struct CliClientCredentials {
     pub(crate) prefers_local_credentials: bool,
 }
 
-static IDENTITY: Mutex<Option<CliClientCredentials>> = Mutex::new(None);
+static IDENTITY: Mutex<Option<CliCredentialSources>> = Mutex::new(None);
 
 /// Sets how [`client`] connects.
-pub(crate) fn connect_as(identity: CliClientCredentials) {
+pub(crate) fn connect_as(identity: CliCredentialSources) {
     *IDENTITY.lock() = Some(identity);
 }
 

@@ -7,7 +7,7 @@ use clap::Args;
 use config::system_properties::JvmSystemProperties;
 use remoting::{ClientConfig, TlsContext, tls};
 
-use crate::client::CliClientCredentials;
+use crate::client::CliCredentialSources;
 use crate::state::{LocalClustersRootDir, local_name_servers};
 
 #[derive(Args, Debug, Clone)]
@@ -75,8 +75,8 @@ impl GlobalArgs {
     }
 
     /// As whom this call connects to servers. Those of local clusters need no options.
-    pub(crate) fn identity(&self) -> anyhow::Result<CliClientCredentials> {
-        Ok(CliClientCredentials {
+    pub(crate) fn identity(&self) -> anyhow::Result<CliCredentialSources> {
+        Ok(CliCredentialSources {
             user_supplied_config: self.client()?,
             // Without a home directory there are no local clusters.
             local_clusters: self.data_root().ok(),

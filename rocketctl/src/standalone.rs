@@ -3,8 +3,8 @@
 //!
 //! Behind a port mapping, the process does not know where clients reach it. gRPC clients say so in
 //! their requests. Remoting clients do not, but the HTTP request with which a test waits for the
-//! container does; so the broker's port answers it, and [`AdvertisedBrokerAddresses`] remembers its
-//! `Host`. Broker and console use another port of the name server, which names the broker's own
+//! container does; so the broker's port answers it, and [`AdvertisedAddressByClientHost`] remembers
+//! its `Host`. Broker and console use another port of the name server, which names the broker's own
 //! address.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -107,7 +107,7 @@ fn endpoint(text: &str) -> Result<String> {
 
 /// Where the remoting clients of each host reach the broker.
 #[derive(Debug, Default)]
-struct AdvertisedBrokerAddresses {
+struct AdvertisedAddressByClientHost {
     /// `--advertise`.
     configured: Option<String>,
     /// What the readiness requests of these hosts have said, the oldest first. So a host can
@@ -116,7 +116,7 @@ struct AdvertisedBrokerAddresses {
     is_ready: AtomicBool,
 }
 
-impl AdvertisedBrokerAddresses {
+impl AdvertisedAddressByClientHost {
     /// `None` stands for the broker's own address.
     fn broker_address(&self, client: IpAddr) -> Option<String> {
         // A command inside the container may not reach the published port.
@@ -129,7 +129,7 @@ impl AdvertisedBrokerAddresses {
     }
 }
 
-impl ReadinessProbe for AdvertisedBrokerAddresses {
+impl ReadinessProbe for AdvertisedAddressByClientHost {
     fn ready(&self, client: IpAddr, endpoint: Option<String>) -> Result<(), HealthProbeFailure> {
         if let Some(endpoint) = endpoint {
             let mut learned = self.address_by_client_ip.lock();
@@ -168,9 +168,9 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
     // The first process of a container gets only signals that it handles.
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
-    let ports = Arc::new(AdvertisedBrokerAddresses {
+    let ports = Arc::new(AdvertisedAddressByClientHost {
         configured: args.advertise.clone(),
-        ..AdvertisedBrokerAddresses::default()
+        ..AdvertisedAddressByClientHost::default()
     });
     let console = ConsoleServer::open(
         SocketAddr::new(settings.bind_address, args.console_port),
@@ -216,7 +216,7 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
 async fn start_name_server(
     args: &StandaloneArgs,
     broker: &BrokerSettings,
-    ports: Arc<AdvertisedBrokerAddresses>,
+    ports: Arc<AdvertisedAddressByClientHost>,
 ) -> Result<NameServer> {
     let config = NamesrvConfig {
         bind_address: broker.bind_address.to_string(),
@@ -307,13 +307,13 @@ async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Res
 mod tests {
     use super::*;
 
-    fn probe(ports: &AdvertisedBrokerAddresses, client: IpAddr, endpoint: &str) {
+    fn probe(ports: &AdvertisedAddressByClientHost, client: IpAddr, endpoint: &str) {
         ports.ready(client, Some(endpoint.to_owned())).unwrap_err();
     }
 
     #[test]
     fn each_host_is_told_its_own_way_to_the_broker() {
-        let ports = AdvertisedBrokerAddresses::default();
+        let ports = AdvertisedAddressByClientHost::default();
         let (gateway, neighbour) = ([172, 17, 0, 1].into(), [172, 17, 0, 3].into());
         probe(&ports, gateway, "localhost:32768");
         probe(&ports, gateway, "localhost:32769");
@@ -328,9 +328,9 @@ mod tests {
 
     #[test]
     fn a_configured_address_counts_for_all_other_hosts() {
-        let ports = AdvertisedBrokerAddresses {
+        let ports = AdvertisedAddressByClientHost {
             configured: Some("mq.example.org:20911".to_owned()),
-            ..AdvertisedBrokerAddresses::default()
+            ..AdvertisedAddressByClientHost::default()
         };
         let node = [10, 0, 0, 1].into();
         probe(&ports, node, "10.1.0.7:10911");

@@ -109,7 +109,7 @@ impl ServiceWakeupSignal {
 
 /// Who calls the steps of services.
 #[derive(Clone)]
-pub enum ServiceExecutionMode {
+pub enum ThreadedOrManualServiceMode {
     /// A thread for each service, which waits on this clock for [`ServiceNextStepSchedule::At`].
     Threads(Arc<dyn Clock>),
     /// The caller of [`ServiceRunner::step`].
@@ -119,7 +119,7 @@ pub enum ServiceExecutionMode {
 /// Starts and stops one service, as often as needed.
 pub struct ServiceRunner {
     name: &'static str,
-    executor: ServiceExecutionMode,
+    executor: ThreadedOrManualServiceMode,
     running: Mutex<Option<RunningService>>,
 }
 
@@ -130,7 +130,7 @@ enum RunningService {
 
 impl ServiceRunner {
     /// `name` is the name of the thread.
-    pub fn new(name: &'static str, executor: ServiceExecutionMode) -> Self {
+    pub fn new(name: &'static str, executor: ThreadedOrManualServiceMode) -> Self {
         Self {
             name,
             executor,
@@ -150,7 +150,7 @@ impl ServiceRunner {
         }
         let signal = Arc::clone(service.signal());
         signal.is_stopped.store(false, Ordering::SeqCst);
-        let ServiceExecutionMode::Threads(clock) = self.executor.clone() else {
+        let ThreadedOrManualServiceMode::Threads(clock) = self.executor.clone() else {
             *running = Some(RunningService::Manual(Box::new(service)));
             return Ok(());
         };
@@ -189,8 +189,8 @@ impl ServiceRunner {
         }
     }
 
-    /// Runs one step with [`ServiceExecutionMode::Manual`]. Returns `None` if no such service is
-    /// running.
+    /// Runs one step with [`ThreadedOrManualServiceMode::Manual`]. Returns `None` if no such
+    /// service is running.
     pub fn step(&self) -> Option<ServiceNextStepSchedule> {
         match &mut *self.running.lock() {
             Some(RunningService::Manual(service)) => Some(service.step()),
@@ -250,7 +250,10 @@ mod tests {
     }
 
     fn threaded() -> ServiceRunner {
-        ServiceRunner::new("test", ServiceExecutionMode::Threads(Arc::new(SystemClock)))
+        ServiceRunner::new(
+            "test",
+            ThreadedOrManualServiceMode::Threads(Arc::new(SystemClock)),
+        )
     }
 
     #[test]
@@ -293,7 +296,7 @@ mod tests {
     #[test]
     fn a_second_start_keeps_the_running_service() {
         let (runner, signal) = (
-            ServiceRunner::new("test", ServiceExecutionMode::Manual),
+            ServiceRunner::new("test", ThreadedOrManualServiceMode::Manual),
             Arc::default(),
         );
         let first = start(&runner, &signal, ServiceNextStepSchedule::Again);

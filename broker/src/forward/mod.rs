@@ -107,7 +107,7 @@ pub(crate) trait ForwardedRequestOrigin {
 
 /// Decides about the requests of one client.
 #[derive(Default)]
-pub(crate) struct RequestForwarder {
+pub(crate) struct PerClientMasterForwarder {
     master_connection: Option<Arc<MasterForwardingConnection>>,
     /// When the first and the last request of the current wait were held.
     first_and_last_request_held_at: Option<(Instant, Instant)>,
@@ -116,7 +116,7 @@ pub(crate) struct RequestForwarder {
     old_master_pending_responses: usize,
 }
 
-impl RequestForwarder {
+impl PerClientMasterForwarder {
     /// Whether [`Self::decide`] is `Local` for every request. It takes no lock.
     #[inline]
     pub(crate) fn is_bypassed(&self, broker: &BrokerState) -> bool {
@@ -287,7 +287,7 @@ impl RequestForwarder {
     }
 }
 
-impl Drop for RequestForwarder {
+impl Drop for PerClientMasterForwarder {
     fn drop(&mut self) {
         self.close();
     }
@@ -661,7 +661,7 @@ mod tests {
 
     #[test]
     fn requests_that_follow_each_other_share_one_wait() {
-        let (mut forwarder, start) = (RequestForwarder::default(), Instant::now());
+        let (mut forwarder, start) = (PerClientMasterForwarder::default(), Instant::now());
         let limit = Duration::from_secs(2);
         let mut hold = |ms| forwarder.hold_within(limit, start + Duration::from_millis(ms));
         assert_eq!(hold(0), Some(MIN_HOLD_STEP));

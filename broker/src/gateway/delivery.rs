@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
 use broker_core::BrokerState;
-use broker_core::pop::PopQueueId;
+use broker_core::pop::PopTopicKindAndQueueId;
 use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::PopBatchId;
 use bytes::Bytes;
@@ -153,7 +153,7 @@ impl ReceiveMessageStream {
             },
             invisible_ms: header.invisible_time,
             revive_queue_id: header.revive_qid,
-            queue: PopQueueId::LITE,
+            queue: PopTopicKindAndQueueId::LITE,
             broker_name: broker_name.into(),
             queue_offset: 0,
             lite_topic: None,

@@ -9,10 +9,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::client::{ClientChannelInfo, ClientRegistrationKey, GrpcClientSession};
+use broker_core::client::{ClientChannelInfo, ConnectionRegistrationItem, GrpcClientSession};
 use broker_core::pop::queue::{PopAutoRenewConsumerId, PopBatchId};
 use broker_core::pop::record::PopLeaseRecordEncoder;
-use broker_core::pop::{AutoRenewedPopBatch, PopQueueId};
+use broker_core::pop::{AutoRenewedPopBatch, PopTopicKindAndQueueId};
 use broker_core::quota::ConnectionQuotaPermits;
 use broker_core::state::MetadataAckLevel;
 use bytes::Bytes;
@@ -33,7 +33,7 @@ use super::delivery;
 use crate::authorization::{
     AccessControlledRequest, AclResources, Authorized, Principal, joined, published,
 };
-use crate::forward::{MasterConnectionsByBrokerName, RequestForwarder};
+use crate::forward::{MasterConnectionsByBrokerName, PerClientMasterForwarder};
 use crate::pop::consume_request::ConsumeAuthorizationRequest;
 use crate::pop::leases;
 use crate::processor::client_manage;
@@ -191,7 +191,7 @@ pub(super) struct GrpcSession {
     is_open: AtomicBool,
     /// Bytes of its sends that are not answered yet.
     pub(super) in_flight_bytes: AtomicUsize,
-    pub(super) forwarder: Mutex<RequestForwarder>,
+    pub(super) forwarder: Mutex<PerClientMasterForwarder>,
     /// `forwarder` may have a link. Otherwise a master need not lock it.
     pub(super) has_forwarded_to_master: AtomicBool,
     /// Keeps its changes of subscriptions in their order. Node's client does not wait for the
@@ -349,8 +349,10 @@ impl GrpcSession {
             && publishes.len() < MAX_TOPICS
             && principal.may(request_code::SEND_MESSAGE_V2, published(topic))
             && self.is_open()
-            && (self.broker.clients.registration_memory)
-                .admit(self.id, ClientRegistrationKey::Producer(topic.to_owned()))
+            && (self.broker.clients.registration_memory).admit(
+                self.id,
+                ConnectionRegistrationItem::Producer(topic.to_owned()),
+            )
             && publishes.insert(topic.to_owned())
     }
 
@@ -491,7 +493,7 @@ impl GrpcSession {
         &self,
         group: &str,
         topic: &str,
-        queue: PopQueueId,
+        queue: PopTopicKindAndQueueId,
         batch: PopBatchId,
     ) {
         self.batches_awaiting_first_renewal

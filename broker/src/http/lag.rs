@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::pop::queue::QueuePopLeases;
-use broker_core::pop::{PopQueueId, PopSourceTopicKind};
+use broker_core::pop::{PopSourceTopicKind, PopTopicKindAndQueueId};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 use crate::group_topics::ConsumerGroupTopicsSnapshot;
@@ -171,7 +171,7 @@ fn measure(
             let lease_queues = leases.lock()?;
             lease_queues
                 .queues
-                .get(&PopQueueId { topic_kind, id })
+                .get(&PopTopicKindAndQueueId { topic_kind, id })
                 .map(of_leases)
         });
         let committed = committed

@@ -12,7 +12,7 @@ use broker_core::metadata::topic::LEASE_TOPIC;
 use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{PopAutoRenewConsumerId, PopBatchId, PopLeaseChange, QueuePopLeases};
 use broker_core::pop::record::PopLeaseRecordEncoder;
-use broker_core::pop::{PopQueueId, PopSourceTopicKind};
+use broker_core::pop::{PopSourceTopicKind, PopTopicKindAndQueueId};
 use bytes::Bytes;
 use protocol::message::MessageRecordView;
 use protocol::{lite, response_code};
@@ -32,7 +32,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// A message that a consumer has popped, within its group and topic.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PoppedMessageId {
-    pub(crate) queue: PopQueueId,
+    pub(crate) queue: PopTopicKindAndQueueId,
     pub(crate) batch: PopBatchId,
     pub(crate) offset: i64,
 }
@@ -54,7 +54,7 @@ pub(super) struct PoppedMessageRef<'a> {
     /// The original topic, also if the message comes from a retry topic; or the queue of a lite
     /// topic.
     pub(super) topic: &'a str,
-    pub(super) queue: PopQueueId,
+    pub(super) queue: PopTopicKindAndQueueId,
     pub(super) batch: PopBatchId,
     pub(super) offset: i64,
 }
@@ -71,7 +71,7 @@ fn locate<'a>(
         return (Cow::Borrowed(&request.topic), message);
     };
     let queue = lite::queue_name(&request.topic, name);
-    message.queue = PopQueueId::LITE;
+    message.queue = PopTopicKindAndQueueId::LITE;
     if let Some(topic_leases) = broker.pop_leases.find(&request.group, &queue)
         && let Some(lease_queues) = topic_leases.lock()
         && let Some(leases) = lease_queues.queues.get(&message.queue)
@@ -293,7 +293,7 @@ pub(crate) fn renew(
     broker: &BrokerState,
     group: &str,
     topic: &str,
-    (queue, batch): (PopQueueId, PopBatchId),
+    (queue, batch): (PopTopicKindAndQueueId, PopBatchId),
     invisible_ms: i64,
     holder: Option<PopAutoRenewConsumerId>,
     writer: &mut PopLeaseRecordEncoder,
@@ -323,7 +323,7 @@ pub(super) fn restart(
     broker: &BrokerState,
     group: &str,
     topic: &str,
-    (id, leases): (PopQueueId, &mut QueuePopLeases),
+    (id, leases): (PopTopicKindAndQueueId, &mut QueuePopLeases),
     next: i64,
 ) {
     if !leases.is_idle() || leases.next_pop_offset() != next {
@@ -336,7 +336,7 @@ pub(super) fn log_restart(
     broker: &BrokerState,
     group: &str,
     topic: &str,
-    (id, leases): (PopQueueId, &mut QueuePopLeases),
+    (id, leases): (PopTopicKindAndQueueId, &mut QueuePopLeases),
     next: i64,
 ) {
     let change = PopLeaseChange::Restarted { next };
@@ -372,7 +372,7 @@ pub(crate) fn wait_loaded(broker: &BrokerState) -> Result<(), RequestError> {
 /// The offset of a queue was reset by a request. Without this, the old leases would come back after
 /// a restart, if no consumer pops before.
 pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i32, next: i64) {
-    let id = PopQueueId {
+    let id = PopTopicKindAndQueueId {
         topic_kind: PopSourceTopicKind::Topic,
         id: queue_id,
     };
@@ -406,7 +406,7 @@ pub(super) fn commit(
     broker: &BrokerState,
     group: &str,
     topic: &str,
-    id: PopQueueId,
+    id: PopTopicKindAndQueueId,
     leases: &QueuePopLeases,
 ) {
     let stored = id.topic_kind.topic(group, topic);

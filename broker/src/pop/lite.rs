@@ -3,9 +3,9 @@
 //! looks only at the lite topics in its client's ready list ([`broker_core::lite`]).
 
 use broker_core::BrokerState;
-use broker_core::lite::LiteClientKey;
+use broker_core::lite::LiteParentTopicGroupClientKey;
 use broker_core::metadata::topic::Topic;
-use broker_core::pop::PopQueueId;
+use broker_core::pop::PopTopicKindAndQueueId;
 use broker_core::pop::queue::QueuePopLeases;
 use memory::MemoryReservation;
 use protocol::lite;
@@ -15,7 +15,7 @@ use super::{PopAttemptOutcome, PopResultBuilder, ValidatedPopRequest};
 use crate::append::group_commit::ResponseDurabilityRequirement;
 use crate::pop::leases;
 
-const QUEUE: PopQueueId = PopQueueId::LITE;
+const QUEUE: PopTopicKindAndQueueId = PopTopicKindAndQueueId::LITE;
 /// Most lite topics that one attempt looks at, so that it does not keep its thread for long.
 const MAX_EXAMINED: usize = 256;
 
@@ -27,8 +27,11 @@ pub(crate) struct LitePopClient {
 }
 
 impl LitePopClient {
-    pub(super) fn key<'a>(&'a self, job: &'a ValidatedPopRequest) -> LiteClientKey<'a> {
-        LiteClientKey {
+    pub(super) fn key<'a>(
+        &'a self,
+        job: &'a ValidatedPopRequest,
+    ) -> LiteParentTopicGroupClientKey<'a> {
+        LiteParentTopicGroupClientKey {
             parent_topic: job.topic.name(),
             group: &job.group,
             client_id: &self.client_id,
@@ -39,7 +42,7 @@ impl LitePopClient {
 /// When a pop ends, in whatever way, the next one takes over what it has left in the ready list.
 pub(super) struct WakeNextLitePopWaiterOnDrop<'a>(
     pub(super) &'a BrokerState,
-    pub(super) LiteClientKey<'a>,
+    pub(super) LiteParentTopicGroupClientKey<'a>,
 );
 
 impl Drop for WakeNextLitePopWaiterOnDrop<'_> {
@@ -119,11 +122,11 @@ pub(super) fn attempt(
 /// Marks the lite topics in which a wildcard group has a backlog. Blocks.
 fn scan(
     broker: &BrokerState,
-    LiteClientKey {
+    LiteParentTopicGroupClientKey {
         parent_topic,
         group,
         ..
-    }: LiteClientKey<'_>,
+    }: LiteParentTopicGroupClientKey<'_>,
 ) {
     if !broker.lite_subscriptions.begin_scan(parent_topic, group) {
         return;

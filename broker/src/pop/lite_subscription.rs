@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::lite::{
-    LiteClientKey, LiteEvictionNotice, LiteQuotaExceeded, LiteSubscriptionRules,
+    LiteEvictionNotice, LiteParentTopicGroupClientKey, LiteQuotaExceeded, LiteSubscriptionRules,
 };
 use protocol::header::NotifyUnsubscribeLiteRequestHeader;
 use protocol::lite::{
@@ -44,7 +44,7 @@ pub(crate) fn change_subscriptions(
 ) -> Result<(), RequestError> {
     use LiteSubscriptionAction::{CompleteAdd, CompleteRemove, PartialAdd, PartialRemove};
     let (config, action) = (broker.node.config(), change.action);
-    let key = LiteClientKey {
+    let key = LiteParentTopicGroupClientKey {
         parent_topic: &change.topic,
         group: &change.group,
         client_id: &change.client_id,
@@ -137,7 +137,7 @@ pub(crate) fn change_subscriptions(
 /// Moves the group within a lite topic, and ends its leases there. May read from disk.
 fn seek(
     broker: &BrokerState,
-    key: LiteClientKey<'_>,
+    key: LiteParentTopicGroupClientKey<'_>,
     name: &str,
     option: LiteOffsetOption,
 ) -> Result<(), RequestError> {

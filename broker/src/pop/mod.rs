@@ -30,7 +30,9 @@ use broker_core::pop::queue::{
     MAX_BATCH, OrderedPopBatchInfo, OrderedPopDecision, PopBatchId, PopLeaseChange, QueuePopLeases,
 };
 use broker_core::pop::record::PopLeaseRecordEncoder;
-use broker_core::pop::{PopQueueId, PopSourceTopicKind, TopicPopLeases, TopicPopLeasesInner};
+use broker_core::pop::{
+    GroupTopicPopLeases, GroupTopicPopLeasesInner, PopSourceTopicKind, PopTopicKindAndQueueId,
+};
 use broker_core::quota::{QuotaLimiter, UserAndTopicQuotaLimiters};
 use bytes::BytesMut;
 use memory::{LongPollMemoryReservation, MemoryReservation, SMALL_BYTES};
@@ -114,7 +116,7 @@ pub(crate) struct PopResult {
 pub(crate) struct PoppedQueueBatch {
     /// The name of the queue, if it is that of a lite topic.
     pub(crate) lite_topic_queue_name: Option<Box<str>>,
-    pub(crate) queue: PopQueueId,
+    pub(crate) queue: PopTopicKindAndQueueId,
     pub(crate) batch: PopBatchId,
     pub(crate) offsets: Vec<i64>,
     /// In an ordered queue: how many times each message was handed out before.
@@ -140,7 +142,7 @@ pub(crate) enum PopAttemptOutcome {
     /// Nothing that the consumer wants was found so far, but there are more messages.
     More,
     /// This queue must be read from disk.
-    Disk(PopQueueId),
+    Disk(PopTopicKindAndQueueId),
     /// The next messages have this many bytes, for which the memory budget has no room now.
     Memory(usize),
     Refused(RequestError),
@@ -244,7 +246,7 @@ fn register<'a>(
 async fn on_disk(
     broker: &Arc<BrokerState>,
     job: &Arc<ValidatedPopRequest>,
-    queue: PopQueueId,
+    queue: PopTopicKindAndQueueId,
     mut memory: Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
     let (found, result) = oneshot::channel();
@@ -316,7 +318,7 @@ fn attempt_in_memory(
         // It is created there, and a new group is logged before its leases.
         let id = job.queue_id.unwrap_or(0);
         let topic_kind = PopSourceTopicKind::Topic;
-        return PopAttemptOutcome::Disk(PopQueueId { topic_kind, id });
+        return PopAttemptOutcome::Disk(PopTopicKindAndQueueId { topic_kind, id });
     };
     if let Some(consumer) = &job.lite_client {
         return lite::attempt(broker, (job, consumer), &lease_topic, memory, false);
@@ -351,7 +353,7 @@ fn attempt_in_memory(
             } else {
                 (first + at) % queues
             };
-            let queue_id = PopQueueId { topic_kind, id };
+            let queue_id = PopTopicKindAndQueueId { topic_kind, id };
             if lease_queues.queues_being_read.contains(&queue_id) {
                 lease_queues.needs_consumer_wakeup = true;
                 continue;
@@ -414,8 +416,8 @@ fn sources(
 /// Removes the mark that a queue is being read, also after a panic.
 struct PopQueueReadGuard<'a> {
     broker: &'a BrokerState,
-    topic_leases: &'a TopicPopLeases,
-    queue: PopQueueId,
+    topic_leases: &'a GroupTopicPopLeases,
+    queue: PopTopicKindAndQueueId,
 }
 
 impl Drop for PopQueueReadGuard<'_> {
@@ -426,7 +428,7 @@ impl Drop for PopQueueReadGuard<'_> {
         lease_queues.queues_being_read.remove(&self.queue);
         if std::mem::take(&mut lease_queues.needs_consumer_wakeup) {
             drop(lease_queues);
-            let TopicPopLeases { topic, group, .. } = self.topic_leases;
+            let GroupTopicPopLeases { topic, group, .. } = self.topic_leases;
             self.broker.suspended_polls.wake_pop(topic, group);
         }
     }
@@ -438,7 +440,7 @@ impl Drop for PopQueueReadGuard<'_> {
 fn attempt_with_disk(
     broker: &Arc<BrokerState>,
     job: &ValidatedPopRequest,
-    queue_id: PopQueueId,
+    queue_id: PopTopicKindAndQueueId,
     memory: &mut Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
     let log = &broker.state_log;
@@ -512,7 +514,7 @@ fn attempt_with_disk(
 fn first_offset(
     broker: &BrokerState,
     job: &ValidatedPopRequest,
-    id: PopQueueId,
+    id: PopTopicKindAndQueueId,
     queue: &ConsumeQueue,
 ) -> i64 {
     let (min, max) = (queue.min_offset(), queue.max_offset());
@@ -541,7 +543,7 @@ struct PopResultBuilder<'a> {
     /// The bytes for which the budget had no room.
     memory_denied_bytes: Option<usize>,
     batches: SmallVec<[PoppedQueueBatch; 4]>,
-    lease_changes: SmallVec<[(PopQueueId, PopLeaseChange); 4]>,
+    lease_changes: SmallVec<[(PopTopicKindAndQueueId, PopLeaseChange); 4]>,
     writer: PopLeaseRecordEncoder,
     message_count: usize,
     rest_num: i64,
@@ -604,7 +606,12 @@ impl<'a> PopResultBuilder<'a> {
         }
     }
 
-    fn request<'r>(&'r self, name: &'r str, id: PopQueueId, offset: i64) -> GetMessageRequest<'r> {
+    fn request<'r>(
+        &'r self,
+        name: &'r str,
+        id: PopTopicKindAndQueueId,
+        offset: i64,
+    ) -> GetMessageRequest<'r> {
         let rest = self.request.max_count.min(MAX_BATCH) - self.message_count;
         GetMessageRequest {
             topic: name,
@@ -626,8 +633,8 @@ impl<'a> PopResultBuilder<'a> {
     /// the group has never read from the queue and the disk is needed to decide where it begins.
     fn position<'b>(
         &mut self,
-        lease_queues: &'b mut TopicPopLeasesInner,
-        id: PopQueueId,
+        lease_queues: &'b mut GroupTopicPopLeasesInner,
+        id: PopTopicKindAndQueueId,
         topic: &Topic,
         queue: &ConsumeQueue,
     ) -> Option<&'b mut QueuePopLeases> {
@@ -670,8 +677,8 @@ impl<'a> PopResultBuilder<'a> {
     /// Reads the next messages of a queue from memory. Returns false if they are on disk.
     fn read(
         &mut self,
-        lease_queues: &mut TopicPopLeasesInner,
-        id: PopQueueId,
+        lease_queues: &mut GroupTopicPopLeasesInner,
+        id: PopTopicKindAndQueueId,
         topic: &Topic,
         queue: &Arc<ConsumeQueue>,
     ) -> bool {
@@ -716,8 +723,8 @@ impl<'a> PopResultBuilder<'a> {
     /// Prepares the leases for what was read from a queue. The records begin at `start`.
     fn take(
         &mut self,
-        lease_queues: &mut TopicPopLeasesInner,
-        id: PopQueueId,
+        lease_queues: &mut GroupTopicPopLeasesInner,
+        id: PopTopicKindAndQueueId,
         queue: &ConsumeQueue,
         result: &GetMessageResult,
         start: usize,
@@ -781,8 +788,8 @@ impl<'a> PopResultBuilder<'a> {
     /// Stores the leases, and then they count.
     fn finish(
         mut self,
-        topic_leases: &TopicPopLeases,
-        lease_queues: &mut TopicPopLeasesInner,
+        topic_leases: &GroupTopicPopLeases,
+        lease_queues: &mut GroupTopicPopLeasesInner,
         topic: &Topic,
     ) -> PopAttemptOutcome {
         let broker = self.broker;
@@ -804,7 +811,7 @@ impl<'a> PopResultBuilder<'a> {
             };
         }
         let offsets = &broker.metadata.offsets;
-        let TopicPopLeases { group, topic, .. } = topic_leases;
+        let GroupTopicPopLeases { group, topic, .. } = topic_leases;
         for (id, change) in self.lease_changes.drain(..) {
             if let Some(leases) = lease_queues.queues.get_mut(&id) {
                 leases.apply(&change);
@@ -897,7 +904,7 @@ fn has_message(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> bool {
                     };
                     let leases = lease_queues
                         .as_ref()
-                        .and_then(|b| b.queues.get(&PopQueueId { topic_kind, id }));
+                        .and_then(|b| b.queues.get(&PopTopicKindAndQueueId { topic_kind, id }));
                     let next = match (leases, &job.order_attempt_id) {
                         (Some(leases), Some(attempt)) => match leases.next_ordered(attempt, now) {
                             OrderedPopDecision::Next(next) => next,
@@ -986,7 +993,7 @@ pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (Byt
         let Some(Ok(queue)) = job.topic.queue(&broker.store, id) else {
             continue;
         };
-        let queue_id = PopQueueId {
+        let queue_id = PopTopicKindAndQueueId {
             topic_kind: PopSourceTopicKind::Topic,
             id,
         };

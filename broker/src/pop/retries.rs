@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
-use broker_core::pop::{PopQueueId, PopSourceTopicKind, TopicPopLeases};
+use broker_core::pop::{GroupTopicPopLeases, PopSourceTopicKind, PopTopicKindAndQueueId};
 use bytes::Bytes;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
@@ -150,7 +150,7 @@ fn returned_properties(
 /// became master.
 pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
     let now = broker.node.clock.monotonic();
-    let pops = |topic_leases: &TopicPopLeases| {
+    let pops = |topic_leases: &GroupTopicPopLeases| {
         let asked = topic_leases
             .lock()
             .and_then(|lease_queues| lease_queues.last_pop_at);
@@ -202,7 +202,7 @@ fn migrate_to_pull(
     let Some(from) = from.filter(|_| broker.metadata.owns_pop_retry_topic(&stored, group)) else {
         return;
     };
-    let id = PopQueueId { topic_kind, id: 0 };
+    let id = PopTopicKindAndQueueId { topic_kind, id: 0 };
     let next = || {
         let topic_leases = broker.pop_leases.find(group, topic)?;
         let lease_queues = topic_leases.lock()?;
@@ -225,7 +225,7 @@ fn migrate_to_pull(
 }
 
 /// Moves what a group has left in the retry topic for pulls to those that it pops from.
-fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &TopicPopLeases) {
+fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases) {
     let group = &*topic_leases.group;
     let stored = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
     let members = broker.clients.consumers.group(group);

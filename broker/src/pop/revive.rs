@@ -10,7 +10,9 @@ use broker_core::BrokerState;
 use broker_core::metadata::topic::{LEASE_TOPIC, Topic};
 use broker_core::pop::queue::{PopBatchId, PopLeaseChange};
 use broker_core::pop::record::PopLeaseRecordEncoder;
-use broker_core::pop::{PopLeaseTableLoader, PopQueueId, TopicPopLeases, TopicPopLeasesInner};
+use broker_core::pop::{
+    GroupTopicPopLeases, GroupTopicPopLeasesInner, PopLeaseTableLoader, PopTopicKindAndQueueId,
+};
 use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
 use bytes::Bytes;
 use protocol::body::SubscriptionGroupConfig;
@@ -63,7 +65,7 @@ pub(crate) struct PopReviveService {
 }
 
 /// The running service.
-struct PopReviveWorker {
+struct RunningPopReviveService {
     service: PopReviveService,
     /// When this broker became master, and when the periodic work was last done.
     became_master_at: Duration,
@@ -71,7 +73,7 @@ struct PopReviveWorker {
     progress: ReviveOffsetCommitState,
 }
 
-impl Service for PopReviveWorker {
+impl Service for RunningPopReviveService {
     fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         self.service.state.pop_leases.signal()
     }
@@ -130,7 +132,7 @@ struct ReviveOffsetCommitState {
 }
 
 /// Messages of one batch whose lease has ended.
-type ExpiredPopBatch = (PopQueueId, PopBatchId, Vec<i64>);
+type ExpiredPopBatch = (PopTopicKindAndQueueId, PopBatchId, Vec<i64>);
 
 impl PopReviveService {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
@@ -141,7 +143,7 @@ impl PopReviveService {
 
     pub(crate) fn service(self) -> impl Service {
         let now = self.state.node.clock.monotonic();
-        PopReviveWorker {
+        RunningPopReviveService {
             service: self,
             became_master_at: now,
             last_cleanup_at: now,
@@ -177,7 +179,7 @@ impl PopReviveService {
         // A record that is older than the first message of its queue is about messages that are
         // gone: they have expired, or the topic was deleted and perhaps created again.
         let mut queue_starts = HashMap::new();
-        let mut applies = |position: i64, group: &str, topic: &str, id: PopQueueId| {
+        let mut applies = |position: i64, group: &str, topic: &str, id: PopTopicKindAndQueueId| {
             queue_starts
                 .entry((id.topic_kind.topic(group, topic).into_owned(), id.id))
                 .or_insert_with_key(|(topic, id)| store.query_consume_queue(topic, *id, 0, 1))
@@ -255,7 +257,7 @@ impl PopReviveService {
                 let (ended, is_free, due) = expired(&mut lease_queues, now);
                 drop(lease_queues);
                 if is_free {
-                    let TopicPopLeases { topic, group, .. } = &*topic_leases;
+                    let GroupTopicPopLeases { topic, group, .. } = &*topic_leases;
                     self.state.wake_consumers(topic, group);
                 }
                 if ended.is_empty() {
@@ -288,12 +290,12 @@ impl PopReviveService {
     /// Commits offsets behind messages whose copies are safe now. Returns whether others are not.
     fn commit_durable(
         &self,
-        topic_leases: &TopicPopLeases,
-        lease_queues: &mut TopicPopLeasesInner,
+        topic_leases: &GroupTopicPopLeases,
+        lease_queues: &mut GroupTopicPopLeasesInner,
     ) -> bool {
         let store = &self.state.store;
         let safe = store.flushed_offset().min(store.confirm_offset());
-        let TopicPopLeases { group, topic, .. } = topic_leases;
+        let GroupTopicPopLeases { group, topic, .. } = topic_leases;
         let mut is_open = false;
         for (id, leases) in &mut lease_queues.queues {
             if leases.has_moved() {
@@ -325,7 +327,7 @@ impl PopReviveService {
             let Some(mut lease_queues) = topic_leases.lock() else {
                 continue;
             };
-            let TopicPopLeases { group, topic, .. } = &*topic_leases;
+            let GroupTopicPopLeases { group, topic, .. } = &*topic_leases;
             for (id, leases) in &mut lease_queues.queues {
                 // This also commits what was skipped because no consumer wants it.
                 leases::commit(&self.state, group, topic, *id, leases);
@@ -408,7 +410,7 @@ impl PopReviveService {
 /// Moves messages whose lease has ended to the group's retry topic or dead-letter topic.
 pub(super) struct ExpiredPopReviver<'a> {
     pub(super) broker: &'a BrokerState,
-    pub(super) topic_leases: &'a TopicPopLeases,
+    pub(super) topic_leases: &'a GroupTopicPopLeases,
     /// How often the messages were retried without leaving their queue, because it is ordered.
     pub(super) orderly_reconsume_times: i32,
 }
@@ -418,7 +420,7 @@ impl ExpiredPopReviver<'_> {
     /// as an error after the others are copied.
     pub(super) fn run(&self, ended: &[ExpiredPopBatch]) -> Result<(), PutError> {
         let broker = self.broker;
-        let TopicPopLeases { group, topic, .. } = self.topic_leases;
+        let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
         let settings = broker.metadata.groups.find(group);
         let (mut found, mut gone, mut bytes) = (Vec::new(), Vec::new(), 0);
         let mut read_result = Ok(());
@@ -466,7 +468,7 @@ impl ExpiredPopReviver<'_> {
         read_result
     }
 
-    fn is_suspended(&self, queue: PopQueueId, batch: PopBatchId) -> bool {
+    fn is_suspended(&self, queue: PopTopicKindAndQueueId, batch: PopBatchId) -> bool {
         self.topic_leases.lock().is_some_and(|lease_queues| {
             let leases = lease_queues.queues.get(&queue);
             leases.is_some_and(|leases| leases.is_suspended(batch))
@@ -476,7 +478,7 @@ impl ExpiredPopReviver<'_> {
     /// Extends the lease of one message, so that it does not hold up the others.
     fn postpone(
         &self,
-        (queue, batch, offset): (PopQueueId, PopBatchId, i64),
+        (queue, batch, offset): (PopTopicKindAndQueueId, PopBatchId, i64),
         time: InvisibleTimeChange,
     ) -> Result<(), PutError> {
         let claim = leases::PoppedMessageRef {
@@ -493,7 +495,10 @@ impl ExpiredPopReviver<'_> {
         Ok(())
     }
 
-    fn release(&self, places: &[(PopQueueId, PopBatchId, i64)]) -> Result<(), PutError> {
+    fn release(
+        &self,
+        places: &[(PopTopicKindAndQueueId, PopBatchId, i64)],
+    ) -> Result<(), PutError> {
         let mut writer = PopLeaseRecordEncoder::default();
         for (queue, batch, offset) in places {
             let claim = leases::PoppedMessageRef {
@@ -515,13 +520,13 @@ impl ExpiredPopReviver<'_> {
     fn copy(
         &self,
         settings: &SubscriptionGroupConfig,
-        found: &[((PopQueueId, PopBatchId, i64), Bytes)],
+        found: &[((PopTopicKindAndQueueId, PopBatchId, i64), Bytes)],
     ) -> Result<(), PutError> {
         if found.is_empty() {
             return Ok(());
         }
         let broker = self.broker;
-        let TopicPopLeases { group, topic, .. } = self.topic_leases;
+        let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
         let records: Vec<MessageRecordView<'_>> = found
             .iter()
             .filter_map(|((queue, batch, _), bytes)| {
@@ -611,11 +616,11 @@ impl ExpiredPopReviver<'_> {
     fn copy_singly(
         &self,
         settings: &SubscriptionGroupConfig,
-        found: &[((PopQueueId, PopBatchId, i64), Bytes)],
+        found: &[((PopTopicKindAndQueueId, PopBatchId, i64), Bytes)],
         error: &PutError,
     ) -> Result<(), PutError> {
         if let [((queue, batch, offset), _)] = found {
-            let TopicPopLeases { group, topic, .. } = self.topic_leases;
+            let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
             tracing::error!(%group, %topic, queue = queue.id, offset, %error, "a message that was not acknowledged cannot be copied to a retry topic");
             return self.postpone(
                 (*queue, *batch, *offset),
@@ -630,7 +635,10 @@ impl ExpiredPopReviver<'_> {
 
 /// Messages whose lease has ended, whether an ordered queue is free again, and when the next lease
 /// ends.
-fn expired(lease_queues: &mut TopicPopLeasesInner, now: i64) -> (Vec<ExpiredPopBatch>, bool, i64) {
+fn expired(
+    lease_queues: &mut GroupTopicPopLeasesInner,
+    now: i64,
+) -> (Vec<ExpiredPopBatch>, bool, i64) {
     let (mut ended, mut is_free, mut due) = (Vec::new(), false, i64::MAX);
     let mut rest = MAX_BATCH_MESSAGES;
     for (id, leases) in &mut lease_queues.queues {

@@ -6,7 +6,7 @@ use broker_core::pop::queue::{
     MAX_BATCH, OrderedPopBatchInfo, OrderedPopDecision, PopLeaseChange, QueuePopLeases,
 };
 use broker_core::pop::record::PopLeaseRecordEncoder;
-use broker_core::pop::{PopQueueId, TopicPopLeases, TopicPopLeasesInner};
+use broker_core::pop::{GroupTopicPopLeases, GroupTopicPopLeasesInner, PopTopicKindAndQueueId};
 use bytes::BytesMut;
 use protocol::message::records;
 use runtime::sync::MutexGuard;
@@ -19,7 +19,7 @@ use crate::send::put::busy;
 
 /// The messages for a new batch.
 #[derive(Default)]
-struct PopBatchBuilder {
+struct SingleQueuePopBatchBuilder {
     offsets: Vec<i64>,
     /// How many times each was handed out before. Empty unless the batch is a redelivery.
     reconsume_times: Vec<u16>,
@@ -32,10 +32,10 @@ struct PopBatchBuilder {
 /// The errors of its functions say how the pop goes on without this batch.
 pub(super) struct SingleQueuePopContext<'a, 'b> {
     pub(super) result_builder: &'a mut PopResultBuilder<'b>,
-    pub(super) topic_leases: &'a TopicPopLeases,
+    pub(super) topic_leases: &'a GroupTopicPopLeases,
     /// The topic under which the store has the queue.
     pub(super) stored_topic: &'a str,
-    pub(super) queue: PopQueueId,
+    pub(super) queue: PopTopicKindAndQueueId,
     pub(super) lease_record_topic: &'a Topic,
     pub(super) allows_blocking_reads: bool,
 }
@@ -47,13 +47,13 @@ impl SingleQueuePopContext<'_, '_> {
     /// `lease_queues` is the lock under which the caller has applied resets and commits.
     pub(super) fn run(
         mut self,
-        lease_queues: MutexGuard<'_, TopicPopLeasesInner>,
+        lease_queues: MutexGuard<'_, GroupTopicPopLeasesInner>,
     ) -> Result<Option<u64>, PopAttemptOutcome> {
         let start = self.result_builder.records.len();
         let (from, decision) = self.decide(lease_queues)?;
-        let mut draft = PopBatchBuilder {
+        let mut draft = SingleQueuePopBatchBuilder {
             next_offset: from,
-            ..PopBatchBuilder::default()
+            ..SingleQueuePopBatchBuilder::default()
         };
         match &decision {
             OrderedPopDecision::Taken => return Ok(None),
@@ -100,7 +100,7 @@ impl SingleQueuePopContext<'_, '_> {
     /// queue that have had their last attempt go to the dead-letter topic first.
     fn decide(
         &self,
-        mut lease_queues: MutexGuard<'_, TopicPopLeasesInner>,
+        mut lease_queues: MutexGuard<'_, GroupTopicPopLeasesInner>,
     ) -> Result<(i64, OrderedPopDecision), PopAttemptOutcome> {
         let (broker, now) = (self.result_builder.broker, self.result_builder.pop_time);
         let leases = lease_queues.queues.get_mut(&self.queue);
@@ -142,7 +142,10 @@ impl SingleQueuePopContext<'_, '_> {
     }
 
     /// Adds messages that were never handed out, as far as there is room. Adds none if it fails.
-    fn read_next(&mut self, draft: &mut PopBatchBuilder) -> Result<(), PopAttemptOutcome> {
+    fn read_next(
+        &mut self,
+        draft: &mut SingleQueuePopBatchBuilder,
+    ) -> Result<(), PopAttemptOutcome> {
         let (broker, topic, queue) = (self.result_builder.broker, self.stored_topic, self.queue);
         draft.next_offset = draft
             .next_offset
@@ -182,7 +185,7 @@ impl SingleQueuePopContext<'_, '_> {
     fn read_again(
         &mut self,
         messages: &[(i64, u16)],
-        draft: &mut PopBatchBuilder,
+        draft: &mut SingleQueuePopBatchBuilder,
     ) -> Result<(), PopAttemptOutcome> {
         let (broker, topic) = (self.result_builder.broker, self.stored_topic);
         let room = self.result_builder.request.max_count.min(MAX_BATCH)
@@ -212,12 +215,12 @@ impl SingleQueuePopContext<'_, '_> {
     fn lease(
         self,
         leases: &mut QueuePopLeases,
-        draft: PopBatchBuilder,
+        draft: SingleQueuePopBatchBuilder,
         start: usize,
     ) -> Result<Option<u64>, PopAttemptOutcome> {
         let (is_lite, collector, queue) = (self.is_lite(), self.result_builder, self.queue);
         let (broker, job) = (collector.broker, collector.request);
-        let TopicPopLeases { group, topic, .. } = self.topic_leases;
+        let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
         draft
             .offsets_missing_from_log
             .iter()

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::access::{AclActionSet, AclResourceType};
-use broker_core::client::{ClientChannelInfo, ClientRegistrationKey};
+use broker_core::client::{ClientChannelInfo, ConnectionRegistrationItem};
 use broker_core::metadata::topic::perm;
 use protocol::body::{CheckClientRequestBody, ConsumerData, HeartbeatData};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
@@ -82,7 +82,10 @@ pub(crate) fn register(
     }
     for data in &heartbeat.producer_data_set {
         let group = &data.group_name;
-        if ledger.admit(connection, ClientRegistrationKey::Producer(group.clone())) {
+        if ledger.admit(
+            connection,
+            ConnectionRegistrationItem::Producer(group.clone()),
+        ) {
             broker.clients.producers.register(group, info.clone());
         } else {
             outcome = Err(no_room());
@@ -157,8 +160,8 @@ pub(crate) fn unregister_client(
     }
     let consumer_group = request.text_or_blank("consumerGroup");
     for ended in [
-        ClientRegistrationKey::Producer(producer_group.to_owned()),
-        ClientRegistrationKey::Consumer(consumer_group.to_owned()),
+        ConnectionRegistrationItem::Producer(producer_group.to_owned()),
+        ConnectionRegistrationItem::Consumer(consumer_group.to_owned()),
     ] {
         broker
             .clients

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
-use broker_core::pop::{PopQueueId, PopSourceTopicKind};
+use broker_core::pop::{PopSourceTopicKind, PopTopicKindAndQueueId};
 use protocol::body::{
     ConsumeQueueData, ConsumeStats, ConsumeStatsList, GroupList, MessageQueue, OffsetWrapper,
     QueryConsumeQueueResponseBody, QueryConsumeTimeSpanBody, QueryCorrectionOffsetBody,
@@ -123,7 +123,7 @@ fn add_consume_stats(
             let queue = leases
                 .lock()?
                 .queues
-                .get(&PopQueueId {
+                .get(&PopTopicKindAndQueueId {
                     topic_kind,
                     id: queue_id,
                 })?

@@ -21,8 +21,8 @@ use super::{BACKPRESSURE_PAUSE, MIN_REQUEST_WEIGHT, access, pop, respond_inline}
 use crate::authorization::{Authorizer, Principal};
 use crate::forward::{
     FLAG_FORWARDED, ForwardToMasterDecision, ForwardToMasterPolicy, ForwardedRequestOrigin,
-    MASTER_TERM, MasterForwardingConnection, MasterToClientRequestHandler, RequestForwarder,
-    is_poll,
+    MASTER_TERM, MasterForwardingConnection, MasterToClientRequestHandler,
+    PerClientMasterForwarder, is_poll,
 };
 use crate::pull::subscription;
 use crate::request_error::busy;
@@ -61,7 +61,7 @@ pub(super) fn intercept(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     principal: &Principal,
-    forwarder: &mut RequestForwarder,
+    forwarder: &mut PerClientMasterForwarder,
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) -> bool {

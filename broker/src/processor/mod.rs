@@ -56,7 +56,7 @@ pub use self::routes::{NOT_SERVED, SERVED_DIRECTLY, served};
 use self::routes::{RequestCodeHandler, RequestDispatchEntry};
 use crate::authorization::{Authorizer, PRINCIPAL_ADDRESS, Principal};
 use crate::context::BrokerContext;
-use crate::forward::{FLAG_FORWARDED, RequestForwarder, check_target};
+use crate::forward::{FLAG_FORWARDED, PerClientMasterForwarder, check_target};
 use crate::pull::quotas;
 use crate::pull::subscription;
 use crate::request_error::busy;
@@ -105,7 +105,7 @@ pub struct RemotingConnectionState {
     /// The sender of the last request, if access control is on.
     principal: Option<Principal>,
     quota_permits: ConnectionQuotaPermits,
-    forwarder: RequestForwarder,
+    forwarder: PerClientMasterForwarder,
 }
 
 /// One listening port of the broker.

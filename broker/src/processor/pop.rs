@@ -16,7 +16,7 @@ use broker_core::ack::{PendingSendAck, SendAckPayload};
 use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{MAX_BATCH, PopBatchId};
 use broker_core::pop::record::PopLeaseRecordEncoder;
-use broker_core::pop::{PopQueueId, PopSourceTopicKind};
+use broker_core::pop::{PopSourceTopicKind, PopTopicKindAndQueueId};
 use broker_core::quota::ConnectionQuotaPermits;
 use bytes::{Bytes, BytesMut};
 use config::broker::BrokerConfig;
@@ -243,11 +243,11 @@ fn empty_response(job: &ValidatedPopRequest, code: i32) -> RemotingCommand {
 }
 
 /// Appends an entry of a list in the header; the entries are separated by semicolons.
-fn push(list: &mut String, queue: PopQueueId, value: std::fmt::Arguments<'_>) {
+fn push(list: &mut String, queue: PopTopicKindAndQueueId, value: std::fmt::Arguments<'_>) {
     if !list.is_empty() {
         list.push(';');
     }
-    let PopQueueId { topic_kind, id } = queue;
+    let PopTopicKindAndQueueId { topic_kind, id } = queue;
     let _ = write!(list, "{} {id} {value}", topic_kind as u8);
 }
 
@@ -552,7 +552,7 @@ fn read_work(
         pop_time: -1,
     };
     let message = PoppedMessageId {
-        queue: PopQueueId {
+        queue: PopTopicKindAndQueueId {
             topic_kind,
             id: queue_id,
         },
@@ -619,7 +619,7 @@ fn batch(
         })?;
         let is_set = |at: &usize| bits[at / 8] & 1 << (at % 8) != 0;
         let (queue, batch) = (
-            PopQueueId {
+            PopTopicKindAndQueueId {
                 topic_kind,
                 id: ack.queue_id,
             },

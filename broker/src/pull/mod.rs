@@ -24,7 +24,7 @@ use bytes::{Bytes, BytesMut};
 use config::broker::BrokerConfig;
 use memory::{LARGE_BYTES, MemoryReservation, SMALL_BYTES};
 use protocol::constants::MASTER_ID;
-use protocol::pull::{PullResponse, encode_pull_response};
+use protocol::pull::{OutgoingPullResponseHeader, encode_pull_response};
 use protocol::{RemotingCommand, response_code};
 use remoting::Connection;
 use remoting::connection::LargeResponseQueuePermit;
@@ -124,7 +124,7 @@ impl<'o> PullResponseFrameWriter<'o> {
         memory.attach(all).slice(self.records_start..)
     }
 
-    fn finish(self, response: &PullResponse<'_>) {
+    fn finish(self, response: &OutgoingPullResponseHeader<'_>) {
         let len = self.records_len();
         HEADER.with_borrow_mut(
             |PullResponseHeaderBuffer {
@@ -645,7 +645,7 @@ fn count_response(
     job: &ValidatedPullRequest,
     result: &GetMessageResult,
     bytes: usize,
-) -> PullResponse<'static> {
+) -> OutgoingPullResponseHeader<'static> {
     let PullResponseHeaderFields {
         code,
         remark,
@@ -680,8 +680,8 @@ fn response<'a>(
     remark: &'a str,
     suggest: i64,
     (next, min, max): (i64, i64, i64),
-) -> PullResponse<'a> {
-    PullResponse {
+) -> OutgoingPullResponseHeader<'a> {
+    OutgoingPullResponseHeader {
         opaque: job.opaque,
         serialize_type: job.serialize_type,
         code,

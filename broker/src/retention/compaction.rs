@@ -16,7 +16,9 @@ use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal
 use broker_core::stored_message::copy_of;
 use protocol::message::MessageRecordView;
 use runtime::sync::Mutex;
-use store::{CompactionKeyNewestRecord, ConsumeQueue, PutError, TopicCompactionScan, error_chain};
+use store::{
+    CompactionKeyNewestRecord, ConsumeQueue, PutError, QueueRangeCompactionScan, error_chain,
+};
 
 use crate::append::properties::{LIGHT_QUEUE_PROPERTIES, remove_properties};
 
@@ -308,7 +310,7 @@ impl CompactionService {
     fn copy(
         &self,
         queue: &Arc<ConsumeQueue>,
-        newest: &TopicCompactionScan<'_>,
+        newest: &QueueRangeCompactionScan<'_>,
         epoch: u64,
     ) -> Result<(), CompactionError> {
         let records = newest.to_copy();
@@ -348,7 +350,7 @@ impl CompactionService {
     fn append(
         &self,
         queue: &Arc<ConsumeQueue>,
-        newest: &TopicCompactionScan<'_>,
+        newest: &QueueRangeCompactionScan<'_>,
         mut records: Vec<(CompactionKeyNewestRecord, MessageRecordView<'_>)>,
     ) -> Result<u64, CompactionError> {
         let store = &self.state.store;

@@ -98,7 +98,7 @@ impl MessageAppender<'_> {
         let record = &half.record;
         let op_topic =
             system_topic(broker, TRANS_OP_HALF_TOPIC).map_err(|e| self.map_put_error(&e))?;
-        let ops = TransactionOpMessages::new(half, HalfMessageState::Finished, 0);
+        let ops = OpMessagesForOneHalfMessage::new(half, HalfMessageState::Finished, 0);
         let properties = String::from_utf8_lossy(record.properties);
         let seen = scan(properties.as_bytes());
         let mut messages: SmallVec<[BrokerProducedMessage<'_>; 4]> = SmallVec::new();
@@ -158,7 +158,7 @@ pub(super) fn is_of_deleted_topic(broker: &BrokerState, half: &HalfMessage<'_>) 
 /// Appends the op messages that finish a half message, without a message for its topic.
 pub(super) fn discard(broker: &BrokerState, half: &HalfMessage<'_>) -> Result<(), PutError> {
     let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
-    let ops = TransactionOpMessages::new(half, HalfMessageState::Finished, 0);
+    let ops = OpMessagesForOneHalfMessage::new(half, HalfMessageState::Finished, 0);
     let mut messages = Vec::new();
     ops.push(&mut messages, broker, &op_topic);
     append_inner(broker, &messages).map(drop)
@@ -209,12 +209,14 @@ pub(super) fn move_half_messages(
             },
         })
         .collect();
-    let ops: Vec<TransactionOpMessages> = moves
+    let ops: Vec<OpMessagesForOneHalfMessage> = moves
         .iter()
         .map(|(half, to)| match to {
-            HalfMessageMoveReason::Check(times) => TransactionOpMessages::of_moved(half, *times),
+            HalfMessageMoveReason::Check(times) => {
+                OpMessagesForOneHalfMessage::of_moved(half, *times)
+            }
             HalfMessageMoveReason::Forward | HalfMessageMoveReason::GiveUp => {
-                TransactionOpMessages::of_moved(half, 0)
+                OpMessagesForOneHalfMessage::of_moved(half, 0)
             }
         })
         .collect();
@@ -289,7 +291,7 @@ pub(crate) fn resume(
         let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
         let properties = lossy(half.resumed_properties());
         let mut messages = vec![copy_of(&record, &half_topic, &properties)];
-        let ops = TransactionOpMessages::new(&half, HalfMessageState::Finished, 0);
+        let ops = OpMessagesForOneHalfMessage::new(&half, HalfMessageState::Finished, 0);
         if undo.is_some() {
             ops.push(&mut messages, broker, &op_topic);
         }
@@ -305,12 +307,12 @@ pub(crate) fn resume(
 
 /// The op messages for one half message. There is one for each offset, because 4.9 reads only one
 /// offset from each.
-struct TransactionOpMessages {
+struct OpMessagesForOneHalfMessage {
     bodies: SmallVec<[String; 2]>,
     properties: Cow<'static, str>,
 }
 
-impl TransactionOpMessages {
+impl OpMessagesForOneHalfMessage {
     fn new(half: &HalfMessage<'_>, half_state: HalfMessageState, check_times: i32) -> Self {
         let mut bodies = SmallVec::new();
         bodies.push(half.offset.queue_offset.to_string());

@@ -15,7 +15,7 @@ pub enum FlushDiskType {
 /// Settings for the Raft log of a dledger group, in which every entry is a
 /// [`RaftFrameHeader`](crate::RaftFrameHeader).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RaftLogConfig {
+pub struct RaftLogOpenState {
     /// The group has committed at least everything below this position. Queues show nothing beyond
     /// it until `advance_confirm` is called.
     pub committed_phy_offset: u64,
@@ -30,7 +30,7 @@ pub struct StoreConfig {
     pub commit_log_path: Option<PathBuf>,
     /// If set, the log is a Raft log: each append is one frame, and consumers see only committed
     /// messages. Default: none.
-    pub raft_log: Option<RaftLogConfig>,
+    pub raft_log: Option<RaftLogOpenState>,
     /// `mappedFileSizeCommitLog`. Default: 1 GiB.
     pub segment_size: u64,
     /// `mappedFileSizeConsumeQueue` in bytes, rounded up to a multiple of 20. Default: 6,000,000.

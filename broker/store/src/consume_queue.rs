@@ -22,7 +22,7 @@ use runtime::sync::{Mutex, RwLock};
 
 use crate::commit_log::lmq::is_light_queue;
 use crate::commit_log::record;
-use crate::commit_log::record::{CommitLogRecordPeekResult, StoredRecord};
+use crate::commit_log::record::{CommitLogRecordKindAndSize, StoredRecord};
 use crate::commit_log::segment::{CommitLogSegments, file_name, numbered_files};
 use crate::consume_queue::queue_table::{
     CheckpointedQueueOffsetRange, CheckpointedQueueOffsetRanges,

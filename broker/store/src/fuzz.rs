@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::clock::SystemClock;
 use crate::commit_log::record;
-use crate::commit_log::record::{CommitLogRecordPeekResult, StoredRecord};
+use crate::commit_log::record::{CommitLogRecordKindAndSize, StoredRecord};
 use crate::commit_log::segment::{CommitLogSegments, file_name};
 use crate::consume_queue::light::LightQueueIndex;
 use crate::consume_queue::{ConsumeQueueStore, CqUnit, UNIT, queue_table};
@@ -39,7 +39,7 @@ pub fn record(bytes: &[u8]) {
     assert!(record.size <= bytes.len());
     assert_eq!(
         record::peek(bytes),
-        CommitLogRecordPeekResult::Record { size: record.size }
+        CommitLogRecordKindAndSize::Record { size: record.size }
     );
     let whole = &bytes[..record.size];
     assert!(StoredRecord::parse(&whole[..record.size - 1], false).is_none());

@@ -53,7 +53,7 @@ pub mod fuzz;
 pub use clock::{Clock, SystemClock};
 pub use commit_log::frame::{FRAME_HEADER, RaftEntryId, RaftFrameAppendHook, RaftFrameHeader};
 pub use commit_log::lmq::{LIGHT_QUEUE_PREFIX, STATE_TOPIC, is_light_queue, light_queues};
-pub use config::{FlushDiskType, RaftLogConfig, StoreConfig};
+pub use config::{FlushDiskType, RaftLogOpenState, StoreConfig};
 pub use consume_queue::light::LightQueueOffsetSummary;
 pub use consume_queue::{ConsumeQueue, ConsumeQueueLoadListener};
 pub use error::{NotWritableReason, PutError, ReadError, StoreError, error_chain};
@@ -72,7 +72,7 @@ pub use put::{
 };
 pub use recovery::checkpoint::{boot_id, is_same_boot};
 pub use store::background::StoreBackgroundTaskKind;
-pub use store::compaction::{CompactionKeyNewestRecord, TopicCompactionScan};
+pub use store::compaction::{CompactionKeyNewestRecord, QueueRangeCompactionScan};
 pub use store::get::{
     GetMessageRequest, GetMessageResult, GetMessageStatus, MessageFilter, NonBlockingGetOutcome,
     PropertyFilter,

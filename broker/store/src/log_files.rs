@@ -400,7 +400,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        Clock, FlushDiskType, MessageStore, PutMessage, RaftLogConfig, StoreConfig, TagsCode,
+        Clock, FlushDiskType, MessageStore, PutMessage, RaftLogOpenState, StoreConfig, TagsCode,
     };
 
     /// A Raft log with several terms and a change of members, whose bodies consist of `filler`.
@@ -492,7 +492,7 @@ mod tests {
         let mut config = StoreConfig::new(dir.path().join("store"));
         config.segment_size = 4096;
         config.commit_log_path = Some(config.root.join(directory));
-        config.raft_log = of_group.then(RaftLogConfig::default);
+        config.raft_log = of_group.then(RaftLogOpenState::default);
         config.flush = FlushDiskType::SyncFlush;
         config.disk_space_warning_level_ratio = 100;
         let clock = Arc::new(SteppingClock(AtomicI64::new(0)));

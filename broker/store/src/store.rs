@@ -39,14 +39,14 @@ use runtime::sync::{Condvar, Mutex, ReentrantMutex, RwLock};
 use runtime::thread::JoinHandle;
 use smallvec::SmallVec;
 
-use self::open::RecoveredStore;
+use self::open::RecoveredStoreComponents;
 use crate::clock::{Clock, ClockStepDetector, Stopwatch};
 use crate::commit_log::frame::{
     FRAME_HEADER, RaftEntryId, RaftFrameAppendHook, RaftFrameHeader, RaftFramePositionIndex,
     begins_frame,
 };
 use crate::commit_log::record;
-use crate::commit_log::record::{CommitLogRecordPeekResult, END_FILE_MIN_BLANK, StoredRecord};
+use crate::commit_log::record::{CommitLogRecordKindAndSize, END_FILE_MIN_BLANK, StoredRecord};
 use crate::commit_log::ring::{CHUNK, CommitLogTailCache, CommitLogTailCacheWriter};
 use crate::commit_log::segment::CommitLogSegments;
 use crate::config::{FlushDiskType, StoreConfig};
@@ -362,7 +362,7 @@ impl MessageStore {
         clock: Arc<dyn Clock>,
         disk: Arc<dyn Disk>,
     ) -> Result<Arc<MessageStore>, StoreError> {
-        let RecoveredStore {
+        let RecoveredStoreComponents {
             store_dir_lock: root_lock,
             log,
             raft_frame_index: frames,
@@ -375,7 +375,7 @@ impl MessageStore {
             last_shutdown,
             flushed_offset,
             previous_run_end_phy_offset: previous_process_end,
-        } = RecoveredStore::open(&config, &clock, &disk)?;
+        } = RecoveredStoreComponents::open(&config, &clock, &disk)?;
         let end = recovered.end_phy_offset;
         let memory_bytes = crate::fs::platform::memory_bytes(config.process_memory_limit_bytes);
         let ring_bytes = config

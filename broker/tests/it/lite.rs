@@ -7,7 +7,7 @@ mod restore;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_core::lite::LiteClientKey;
+use broker_core::lite::LiteParentTopicGroupClientKey;
 use harness::{AdjustableClock, RecordingClient, TestBroker, eventually, request, send_request};
 use protocol::message::{BatchMessage, push_batch_message, records};
 use protocol::{RemotingCommand, lite, request_code as code, response_code};
@@ -499,11 +499,13 @@ async fn all_lite_topics_are_looked_at_when_the_leases_have_been_read() {
     let client = LiteClient::new(&rig, "G", "one");
     client.sync("PARTIAL_ADD", &["a"]).await;
     // As after a lease that the log has lost with a change of the master.
-    state.lite_subscriptions.take_ready(LiteClientKey {
-        parent_topic: "chat",
-        group: "G",
-        client_id: "one",
-    });
+    state
+        .lite_subscriptions
+        .take_ready(LiteParentTopicGroupClientKey {
+            parent_topic: "chat",
+            group: "G",
+            client_id: "one",
+        });
     state.pop_leases.invalidate();
     assert_eq!(bodies(&client.pop().await), ["a0"]);
     rig.stop().await;

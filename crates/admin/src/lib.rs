@@ -58,8 +58,8 @@ pub use self::progress::{BrokerConsumeProgress, ConsumerGroupSummary, QueueProgr
 pub use self::roles::{ReplicaRoleInfo, apply_dledger_status, combine};
 pub use self::runtime_info::{BrokerRuntimeInfo, DailyMessageCounts};
 pub use self::search::{
-    MessageSearch, MessageSearchCriteria, MessageSearchEndReason, MessageSearchLimits,
-    MessageSearchResults,
+    MessageSearchCriteria, MessageSearchEndReason, MessageSearchLimits, MessageSearchResults,
+    RunningMessageSearch,
 };
 pub use self::topic::{
     OrderConfUpdateMode, TopicChangeResultsByServer, attribute_changes, attribute_patch,

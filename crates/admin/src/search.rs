@@ -186,7 +186,7 @@ impl ReverseQueueCursor {
 }
 
 /// A search for the newest messages of a topic. Whoever drops it, ends it: nothing more is read.
-pub struct MessageSearch<T> {
+pub struct RunningMessageSearch<T> {
     criteria: MessageSearchCriteria,
     limits: MessageSearchLimits,
     to_row: fn(&str, &MessageExt) -> T,
@@ -198,7 +198,7 @@ pub struct MessageSearch<T> {
     pub results: MessageSearchResults<T>,
 }
 
-impl<T: Default> MessageSearch<T> {
+impl<T: Default> RunningMessageSearch<T> {
     /// Looks for the ends of the queues. `row` gets the broker name and a matching message, and
     /// returns what is kept of it.
     pub async fn begin(
@@ -367,7 +367,7 @@ impl AdminClient {
     }
 
     /// The messages with this unique id, offset id or key, from the brokers that respond. `row` is
-    /// as in [`MessageSearch::begin`].
+    /// as in [`RunningMessageSearch::begin`].
     pub async fn look_up<T: Default>(
         &self,
         route: &TopicRouteData,

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use protocol::controller::{
     BrokerGroupFailoverStatus, ControllerBrokerGroupState, ElectionReason, MasterElectionRecord,
-    ReplicaHeartbeat, ReplicaHeartbeatResponse, ReplicaId, ReplicaLiveness, ReportedReplicaRole,
+    ReplicaActivityInEpoch, ReplicaHeartbeat, ReplicaHeartbeatResponse, ReplicaId, ReplicaLiveness,
 };
 
 use crate::table::{BrokerGroupStateCompareAndSet, BrokerGroupStateTable};
@@ -35,7 +35,7 @@ const MAX_VERSION: u64 = 1 << 53;
 
 /// Why a heartbeat is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReplicaHeartbeatError {
+pub enum HeartbeatRejectionReason {
     /// Two running processes have the same id.
     #[error(
         "{address} is running as member {id} of this group: unless that process has just ended, give each member its own brokerId above 0"
@@ -179,14 +179,14 @@ impl Controller {
     ///
     /// # Errors
     ///
-    /// See [`ReplicaHeartbeatError`].
+    /// See [`HeartbeatRejectionReason`].
     pub fn record(
         &mut self,
         table: &BrokerGroupStateTable,
         connection: u64,
         mut report: ReplicaHeartbeat,
         now: Duration,
-    ) -> Result<ReplicaId, ReplicaHeartbeatError> {
+    ) -> Result<ReplicaId, HeartbeatRejectionReason> {
         check_limits(&report)?;
         let row = table.get(&report.broker_name);
         if !self.broker_groups.contains_key(&report.broker_name)
@@ -200,7 +200,7 @@ impl Controller {
         }
         let is_new = row.is_none() && !self.broker_groups.contains_key(&report.broker_name);
         if is_new && self.broker_groups.len().max(table.rows().len()) >= MAX_GROUPS {
-            return Err(ReplicaHeartbeatError::Limit("groups"));
+            return Err(HeartbeatRejectionReason::Limit("groups"));
         }
         let members = &mut self
             .broker_groups
@@ -215,7 +215,7 @@ impl Controller {
                 .map(|member| &member.last_heartbeat.cluster),
         );
         if let Some(other) = clusters.find(|cluster| **cluster != report.cluster) {
-            return Err(ReplicaHeartbeatError::OtherCluster(other.clone()));
+            return Err(HeartbeatRejectionReason::OtherCluster(other.clone()));
         }
         let mut known = row.map(|row| row.members.clone()).unwrap_or_default();
         known.extend((members.iter()).map(|(id, m)| (*id, m.last_heartbeat.addresses.clone())));
@@ -229,17 +229,17 @@ impl Controller {
         let is_same = |old: &ReplicaHeartbeatSession| old.last_heartbeat.session == report.session;
         match members.get(&id) {
             Some(old) if is_same(old) && old.last_heartbeat.sequence > report.sequence => {
-                return Err(ReplicaHeartbeatError::Outdated);
+                return Err(HeartbeatRejectionReason::Outdated);
             }
             // Until the row lists it, an assigned id gives way to a configured or stored one.
             Some(old)
                 if old.is_id_assigned_by_controller && !has_assigned_id && !is_listed(&id) => {}
             Some(old) if !is_same(old) && old.is_alive(now) => {
                 let address = old.last_heartbeat.addresses.for_brokers.clone();
-                return Err(ReplicaHeartbeatError::DuplicateId { id, address });
+                return Err(HeartbeatRejectionReason::DuplicateId { id, address });
             }
             _ if !known.contains_key(&id) && known.len() >= MAX_MEMBERS => {
-                return Err(ReplicaHeartbeatError::Limit("members"));
+                return Err(HeartbeatRejectionReason::Limit("members"));
             }
             _ => {}
         }
@@ -444,7 +444,7 @@ impl Controller {
     }
 }
 
-fn check_limits(report: &ReplicaHeartbeat) -> Result<(), ReplicaHeartbeatError> {
+fn check_limits(report: &ReplicaHeartbeat) -> Result<(), HeartbeatRejectionReason> {
     let addresses = &report.addresses;
     let texts = [
         &report.cluster,
@@ -455,13 +455,13 @@ fn check_limits(report: &ReplicaHeartbeat) -> Result<(), ReplicaHeartbeatError> 
     ];
     let proposed = report.proposed_in_sync.as_ref().map_or(0, BTreeSet::len);
     if texts.iter().any(|text| text.len() > MAX_TEXT_BYTES) {
-        Err(ReplicaHeartbeatError::Limit("a name's length"))
+        Err(HeartbeatRejectionReason::Limit("a name's length"))
     } else if report.replicas.max(proposed) > MAX_MEMBERS {
-        Err(ReplicaHeartbeatError::Limit("members"))
+        Err(HeartbeatRejectionReason::Limit("members"))
     } else if report.id.max(report.seen_epoch).max(report.last_epoch) >= MAX_NUMBER
         || report.seen_state_version >= MAX_VERSION
     {
-        Err(ReplicaHeartbeatError::Limit("a number"))
+        Err(HeartbeatRejectionReason::Limit("a number"))
     } else {
         Ok(())
     }
@@ -511,7 +511,7 @@ impl<'a> BrokerGroupElectionView<'a> {
         if report.session != row.master_session {
             return Some(ElectionReason::MasterRestarted);
         }
-        (report.seen_epoch == row.epoch && report.activity == ReportedReplicaRole::Resigned)
+        (report.seen_epoch == row.epoch && report.activity == ReplicaActivityInEpoch::Resigned)
             .then_some(ElectionReason::MasterResigned)
     }
 
@@ -519,7 +519,7 @@ impl<'a> BrokerGroupElectionView<'a> {
     fn is_master_stuck(&self) -> bool {
         self.row().is_some_and(|row| {
             let may_succeed = |r: &ReplicaHeartbeat| {
-                r.activity == ReportedReplicaRole::Following || r.may_lead && is_eligible(row, r)
+                r.activity == ReplicaActivityInEpoch::Following || r.may_lead && is_eligible(row, r)
             };
             row.election.reason == ElectionReason::MasterResigned
                 && row.election.previous_master == Some(row.master)
@@ -543,8 +543,8 @@ impl<'a> BrokerGroupElectionView<'a> {
         let is_closed = master.is_some_and(|master| master.connection_id.is_none());
         slave.seen_epoch == row.epoch
             && match slave.activity {
-                ReportedReplicaRole::MasterRefused => is_silent || is_closed,
-                ReportedReplicaRole::MasterSilent => is_silent,
+                ReplicaActivityInEpoch::MasterRefused => is_silent || is_closed,
+                ReplicaActivityInEpoch::MasterSilent => is_silent,
                 _ => false,
             }
     }
@@ -558,7 +558,7 @@ impl<'a> BrokerGroupElectionView<'a> {
     /// Orders logs, the most complete one last.
     fn log_rank(&self, report: &ReplicaHeartbeat) -> impl Ord + use<> {
         // A master goes on appending, so its report may be older than that of its slave.
-        let is_leading = report.activity == ReportedReplicaRole::Leading;
+        let is_leading = report.activity == ReplicaActivityInEpoch::Leading;
         let epoch = if is_leading {
             report.seen_epoch
         } else {
@@ -600,7 +600,7 @@ impl<'a> BrokerGroupElectionView<'a> {
         let (vacancy, requested) = (self.vacancy(row), self.requested_successor(row));
         let has_resigned = vacancy == Some(ElectionReason::MasterResigned);
         let is_following =
-            |report: &ReplicaHeartbeat| report.activity == ReportedReplicaRole::Following;
+            |report: &ReplicaHeartbeat| report.activity == ReplicaActivityInEpoch::Following;
         let best = (self.alive())
             .filter(|report| is_eligible(row, report))
             .filter(|report| vacancy.is_some() || self.has_lost_master(row, report))
@@ -710,7 +710,9 @@ impl<'a> BrokerGroupElectionView<'a> {
         let (master, requested) = (self.master(row)?, self.requested_successor(row));
         let best = (self.alive())
             .filter(|r| is_eligible(row, r) && r.may_lead && r.id != master.id)
-            .filter(|r| r.seen_epoch == row.epoch && r.activity == ReportedReplicaRole::Following)
+            .filter(|r| {
+                r.seen_epoch == row.epoch && r.activity == ReplicaActivityInEpoch::Following
+            })
             .filter(|r| !master.may_lead || requested == Some(r.id))
             .max_by_key(|r| (requested == Some(r.id), self.log_rank(r)))?;
         Some(best.id)

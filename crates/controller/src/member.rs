@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use protocol::controller::{
-    ControllerBrokerGroupState, ElectionTimeout, ReplicaAddresses, ReplicaHeartbeat,
-    ReplicaHeartbeatResponse, ReplicaId, ReportedReplicaRole,
+    ControllerBrokerGroupState, ElectionTimeout, ReplicaActivityInEpoch, ReplicaAddresses,
+    ReplicaHeartbeat, ReplicaHeartbeatResponse, ReplicaId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ const BEGIN_EPOCH_TIMEOUTS: f64 = 2.5;
 /// What a member keeps on its volume, besides its id and its epochs. Backups leave it out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct StoredReplicaState {
+pub struct ReplicaLocalPersistentState {
     /// As [`ReplicaHeartbeat::log_id`].
     pub log_id: Option<u64>,
     /// As [`ReplicaHeartbeat::is_trusted`].
@@ -51,7 +51,7 @@ pub enum AssignedReplicaRole {
 pub struct ReplicaFailoverStateMachine {
     /// Its last report. The identity and the activity are kept here.
     last_sent_heartbeat: ReplicaHeartbeat,
-    persisted_state: StoredReplicaState,
+    persisted_state: ReplicaLocalPersistentState,
     epochs: MasterEpochHistory,
     broker_group_state: Option<ControllerBrokerGroupState>,
     switchover_successor: Option<ReplicaId>,
@@ -71,7 +71,7 @@ impl ReplicaFailoverStateMachine {
     /// election timeout count.
     pub fn new(
         identity: ReplicaHeartbeat,
-        stored: StoredReplicaState,
+        stored: ReplicaLocalPersistentState,
         epochs: MasterEpochHistory,
     ) -> Self {
         Self {
@@ -99,7 +99,7 @@ impl ReplicaFailoverStateMachine {
     }
 
     /// What must be on its volume.
-    pub fn stored(&self) -> StoredReplicaState {
+    pub fn stored(&self) -> ReplicaLocalPersistentState {
         self.persisted_state
     }
 
@@ -140,7 +140,7 @@ impl ReplicaFailoverStateMachine {
         may_lead: bool,
         now: Duration,
     ) -> ReplicaHeartbeat {
-        use ReportedReplicaRole::{
+        use ReplicaActivityInEpoch::{
             Following, Leading, MasterRefused, MasterSilent, Resigned, Waiting,
         };
         let silence = now.saturating_sub(self.last_heard_from_master_at);
@@ -199,7 +199,7 @@ impl ReplicaFailoverStateMachine {
         sent_at: Duration,
         now: Duration,
     ) {
-        use ReportedReplicaRole::{Leading, MasterRefused, MasterSilent, Resigned, Waiting};
+        use ReplicaActivityInEpoch::{Leading, MasterRefused, MasterSilent, Resigned, Waiting};
         self.has_reported_master_lost = matches!(sent.activity, MasterRefused | MasterSilent);
         (self.switchover_successor, self.no_master_reason) = (None, response.problem);
         self.controller_lost_master_at = response.is_master_cut_off.then_some(now);
@@ -267,7 +267,7 @@ impl ReplicaFailoverStateMachine {
             (
                 self.last_sent_heartbeat.activity,
                 self.last_heard_from_master_at,
-            ) = (ReportedReplicaRole::Waiting, now);
+            ) = (ReplicaActivityInEpoch::Waiting, now);
             (self.sync_state_set_tracker, self.switchover_successor) = (None, None);
             self.persisted_state.seen_state_version = state.version;
             self.broker_group_state = Some(state);
@@ -285,7 +285,7 @@ impl ReplicaFailoverStateMachine {
             return AssignedReplicaRole::Wait;
         };
         match state.members.get(&state.master) {
-            _ if self.last_sent_heartbeat.activity == ReportedReplicaRole::Leading => {
+            _ if self.last_sent_heartbeat.activity == ReplicaActivityInEpoch::Leading => {
                 AssignedReplicaRole::Lead(state.epoch)
             }
             Some(master) if state.master != self.id() => {
@@ -361,7 +361,7 @@ impl ReplicaFailoverStateMachine {
             (
                 self.last_sent_heartbeat.activity,
                 self.sync_state_set_tracker,
-            ) = (ReportedReplicaRole::Resigned, None);
+            ) = (ReplicaActivityInEpoch::Resigned, None);
         }
         is_replicated
     }
@@ -427,7 +427,7 @@ impl ReplicaFailoverStateMachine {
             (
                 self.last_sent_heartbeat.activity,
                 self.last_heard_from_master_at,
-            ) = (ReportedReplicaRole::Waiting, now);
+            ) = (ReplicaActivityInEpoch::Waiting, now);
         }
     }
 
@@ -441,7 +441,7 @@ impl ReplicaFailoverStateMachine {
             (
                 self.last_sent_heartbeat.activity,
                 self.last_heard_from_master_at,
-            ) = (ReportedReplicaRole::Following, now);
+            ) = (ReplicaActivityInEpoch::Following, now);
         }
         self.follows(epoch) && !self.has_reported_master_lost
     }
@@ -456,9 +456,9 @@ impl ReplicaFailoverStateMachine {
     pub fn master_disconnected(&mut self, epoch: u64, is_refused: bool) {
         if self.follows(epoch) {
             self.last_sent_heartbeat.activity = if is_refused {
-                ReportedReplicaRole::MasterRefused
+                ReplicaActivityInEpoch::MasterRefused
             } else {
-                ReportedReplicaRole::Waiting
+                ReplicaActivityInEpoch::Waiting
             };
         }
     }

@@ -149,7 +149,7 @@ pub struct ControllerBrokerGroupState {
 
 /// What a member does in the epoch [`ReplicaHeartbeat::seen_epoch`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReportedReplicaRole {
+pub enum ReplicaActivityInEpoch {
     /// It has no master, and has not given up on one.
     #[default]
     Waiting,
@@ -204,7 +204,7 @@ pub struct ReplicaHeartbeat {
     #[serde(rename = "seenVersion")]
     pub seen_state_version: u64,
     /// What it does.
-    pub activity: ReportedReplicaRole,
+    pub activity: ReplicaActivityInEpoch,
     /// From a master: the in-sync set that shall replace that of `seen_state_version`.
     #[serde(rename = "proposal")]
     pub proposed_in_sync: Option<BTreeSet<ReplicaId>>,

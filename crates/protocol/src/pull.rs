@@ -94,7 +94,7 @@ impl<'a> PullHeader<'a> {
 
 /// A response to a pull, without its body.
 #[derive(Clone, Copy, Debug)]
-pub struct PullResponse<'a> {
+pub struct OutgoingPullResponseHeader<'a> {
     /// Request id within a connection, which the response repeats.
     pub opaque: i32,
     /// Header format of the request, which the response uses too.
@@ -119,7 +119,11 @@ pub struct PullResponse<'a> {
 
 /// Appends a response to a pull, without its body. The caller then appends exactly `body_len` bytes
 /// of records.
-pub fn encode_pull_response(out: &mut BytesMut, response: &PullResponse<'_>, body_len: usize) {
+pub fn encode_pull_response(
+    out: &mut BytesMut,
+    response: &OutgoingPullResponseHeader<'_>,
+    body_len: usize,
+) {
     let mut frame = RemotingFrameHeaderWriter::begin(
         out,
         response.serialize_type,

@@ -2,7 +2,7 @@ use bytes::BytesMut;
 use proptest::prelude::*;
 
 use super::frame::split_frame;
-use super::pull::{PullHeader, PullResponse, encode_pull_response};
+use super::pull::{OutgoingPullResponseHeader, PullHeader, encode_pull_response};
 use super::send::{SendHeader, SendResponse, SendResponseTemplate, encode_send_response};
 use super::*;
 use crate::header::{
@@ -354,7 +354,7 @@ fn answers_are_written_in_the_form_asked_for() {
         let mut out = BytesMut::from(&b"earlier"[..]);
         encode_pull_response(
             &mut out,
-            &PullResponse {
+            &OutgoingPullResponseHeader {
                 opaque: 8,
                 serialize_type: kind,
                 code: 0,

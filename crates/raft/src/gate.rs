@@ -37,12 +37,12 @@ pub struct AssignedRaftTermAndIndex {
 /// while it holds the lock of the gate.
 #[derive(Debug)]
 pub struct RaftProposalIndexAssigner {
-    state: Mutex<RaftProposalSequencerState>,
+    state: Mutex<RaftProposalIndexAssignerState>,
     max_uncommitted_bytes: u64,
 }
 
 #[derive(Debug)]
-struct RaftProposalSequencerState {
+struct RaftProposalIndexAssignerState {
     closed_reason: Option<RaftProposalRejection>,
     term: u64,
     next_index: u64,
@@ -55,7 +55,7 @@ impl RaftProposalIndexAssigner {
     /// the last frame may go beyond that.
     pub fn new(max_uncommitted: u64) -> Self {
         Self {
-            state: Mutex::new(RaftProposalSequencerState {
+            state: Mutex::new(RaftProposalIndexAssignerState {
                 closed_reason: Some(RaftProposalRejection::NotLeader),
                 term: 0,
                 next_index: 0,

@@ -71,7 +71,7 @@ pub type ServerPushRequestHandler =
     Arc<dyn Fn(&Arc<Connection>, RemotingCommand) -> Option<RemotingCommand> + Send + Sync>;
 
 /// Answers the requests of a client that has no sockets, see [`RemotingClient::in_process`].
-pub type InProcessTransport = Box<
+pub type InProcessRequestHandler = Box<
     dyn Fn(
             RemotingCommand,
         ) -> Pin<Box<dyn Future<Output = Result<RemotingCommand, InvokeError>> + Send>>
@@ -93,7 +93,7 @@ struct RemotingClientInner {
     server_push_service: Arc<ServerPushRequestService>,
     shared: Arc<StateSharedByConnections>,
     tasks: TaskTracker,
-    in_process_transport: Option<InProcessTransport>,
+    in_process_transport: Option<InProcessRequestHandler>,
 }
 
 impl Drop for RemotingClientInner {
@@ -147,11 +147,11 @@ impl RemotingClient {
 
     /// A client for simulations. It gives each request of [`Self::invoke`] to `transport`, whatever
     /// its address and time limit, and opens no connection.
-    pub fn in_process(transport: InProcessTransport) -> Self {
+    pub fn in_process(transport: InProcessRequestHandler) -> Self {
         Self::with_transport(ClientConfig::default(), Some(transport))
     }
 
-    fn with_transport(config: ClientConfig, transport: Option<InProcessTransport>) -> Self {
+    fn with_transport(config: ClientConfig, transport: Option<InProcessRequestHandler>) -> Self {
         Self {
             inner: Arc::new(RemotingClientInner {
                 config: Arc::new(config),

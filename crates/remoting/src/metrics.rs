@@ -66,7 +66,7 @@ impl MetricsPage {
     where
         V: EncodeCounterValue + Debug + Send + Sync + 'static,
     {
-        self.0.register(name, help, CounterSeries(rows));
+        self.0.register(name, help, CounterFamilySnapshot(rows));
     }
 
     /// Adds a histogram: the upper bound of each bucket with the number of its values, and the sum
@@ -160,9 +160,9 @@ impl<V: EncodeGaugeValue> EncodeMetric for GaugeFamilySnapshot<V> {
 }
 
 #[derive(Debug)]
-struct CounterSeries<V>(Vec<(MetricLabels, V)>);
+struct CounterFamilySnapshot<V>(Vec<(MetricLabels, V)>);
 
-impl<V: EncodeCounterValue> EncodeMetric for CounterSeries<V> {
+impl<V: EncodeCounterValue> EncodeMetric for CounterFamilySnapshot<V> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|(labels, value)| {
             if labels.is_empty() {

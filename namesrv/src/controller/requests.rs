@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use controller::election::{ControllerAdminError, MasterPromotionOutcome, ReplicaHeartbeatError};
+use controller::election::{
+    ControllerAdminError, HeartbeatRejectionReason, MasterPromotionOutcome,
+};
 use controller::table::BrokerGroupStateCompareAndSet;
 use protocol::body::BrokerMemberGroup;
 use protocol::controller::admin::{
@@ -17,8 +19,8 @@ use protocol::controller::admin::{
     ReplicasInfo, SyncStateSet,
 };
 use protocol::controller::{
-    BrokerGroupFailoverStatus, ControllerBrokerGroupState, FORWARD_TO, ReplicaHeartbeat, ReplicaId,
-    ReportedReplicaRole,
+    BrokerGroupFailoverStatus, ControllerBrokerGroupState, FORWARD_TO, ReplicaActivityInEpoch,
+    ReplicaHeartbeat, ReplicaId,
 };
 use protocol::{RemotingCommand, request_code as request, response_code as response};
 use remoting::server::{RemotingRequestView, RemotingService};
@@ -85,7 +87,7 @@ enum ControllerRequestError {
     #[error("{0}")]
     Invalid(String),
     #[error(transparent)]
-    Heartbeat(#[from] ReplicaHeartbeatError),
+    Heartbeat(#[from] HeartbeatRejectionReason),
     #[error(transparent)]
     Group(#[from] ControllerAdminError),
     #[error(transparent)]
@@ -107,7 +109,7 @@ impl ControllerRequestError {
             Self::Unsigned | Self::Uncertified => response::NO_PERMISSION,
             Self::Busy => response::SYSTEM_BUSY,
             Self::Full(_) => response::SYSTEM_ERROR,
-            Self::Heartbeat(ReplicaHeartbeatError::DuplicateId { .. }) => {
+            Self::Heartbeat(HeartbeatRejectionReason::DuplicateId { .. }) => {
                 response::CONTROLLER_BROKER_ID_INVALID
             }
             Self::Invalid(_) | Self::Heartbeat(_) => response::CONTROLLER_INVALID_REQUEST,
@@ -539,7 +541,7 @@ impl ControllerRequestProcessor {
             let groups = own.master_elector.status(&own.committed_table, now);
             let status = groups.iter().find(|status| status.broker_name == group)?;
             let report = &status.members.get(&id)?.report;
-            let leads = report.activity == ReportedReplicaRole::Leading
+            let leads = report.activity == ReplicaActivityInEpoch::Leading
                 && (report.seen_epoch, report.session) == (row.epoch, row.master_session);
             leads.then(|| Ok(row.clone()))
         };

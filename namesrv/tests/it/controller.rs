@@ -10,8 +10,8 @@ use harness::{TIMEOUT, admin_client_on, apply, eventually, free_port, simulated_
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::controller::admin::{CleanControllerBrokerDataRequestHeader, SyncStateSet};
 use protocol::controller::{
-    ControllerBrokerGroupState, ElectionReason, ElectionTimeout, ReplicaAddresses,
-    ReplicaHeartbeat, ReplicaHeartbeatResponse, ReportedReplicaRole,
+    ControllerBrokerGroupState, ElectionReason, ElectionTimeout, ReplicaActivityInEpoch,
+    ReplicaAddresses, ReplicaHeartbeat, ReplicaHeartbeatResponse,
 };
 use protocol::{RemotingCommand, request_code as request, response_code as response};
 use remoting::{Credentials, RemotingClient};
@@ -196,13 +196,13 @@ impl TestMember {
         let (row, report) = (answer.state?, &mut self.report);
         if report.seen_epoch != row.epoch {
             report.activity = if row.master == report.id {
-                ReportedReplicaRole::Leading
+                ReplicaActivityInEpoch::Leading
             } else {
-                ReportedReplicaRole::Following
+                ReplicaActivityInEpoch::Following
             };
         }
         if answer.successor.is_some() {
-            report.activity = ReportedReplicaRole::Resigned;
+            report.activity = ReplicaActivityInEpoch::Resigned;
         }
         report.proposed_in_sync.take_if(|set| *set == row.in_sync);
         (report.seen_epoch, report.last_epoch) = (row.epoch, row.epoch);
@@ -291,7 +291,7 @@ async fn a_frozen_leader_is_replaced_and_confirms_nothing_when_it_wakes() {
     })
     .await;
     assert!(frozen.elapsed() < Duration::from_secs(5));
-    slave.report.activity = ReportedReplicaRole::MasterSilent;
+    slave.report.activity = ReplicaActivityInEpoch::MasterSilent;
     let is_new = |row: &ControllerBrokerGroupState| row.master == 2;
     eventually("a new master", async || {
         slave.beat(&controller).await.filter(is_new)
@@ -413,7 +413,7 @@ async fn heartbeats_write_nothing_and_a_closed_connection_counts_at_once() {
     .await;
     let timeout = master.report.election_timeout.duration();
     assert!(heard.elapsed() < timeout, "only the silence was noticed");
-    slave.report.activity = ReportedReplicaRole::MasterRefused;
+    slave.report.activity = ReplicaActivityInEpoch::MasterRefused;
     let row = slave.beat(&controller).await.unwrap();
     assert_eq!(
         (row.master, row.election.reason),
@@ -468,7 +468,7 @@ async fn every_main_port_serves_administrators() {
         () = keep_beating(&controller, [&mut master, &mut slave]) => unreachable!(),
     };
     assert_eq!(elected.master_address, "broker-2:10911");
-    assert_eq!(slave.report.activity, ReportedReplicaRole::Leading);
+    assert_eq!(slave.report.activity, ReplicaActivityInEpoch::Leading);
     assert_eq!(controller.row().await.unwrap().master, 2);
 }
 

@@ -16,7 +16,9 @@ use futures::TryStreamExt as _;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{ObjectStore as _, ObjectStoreExt as _};
-use store::{Clock, FlushDiskType, MessageStore, PutMessage, RaftLogConfig, StoreConfig, TagsCode};
+use store::{
+    Clock, FlushDiskType, MessageStore, PutMessage, RaftLogOpenState, StoreConfig, TagsCode,
+};
 
 const SEGMENT: u64 = 4096;
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,7 +58,7 @@ impl BackupFixture {
     fn dledger(dir: tempfile::TempDir, term: u64) -> Self {
         let rig = Self::open(dir, |root| StoreConfig {
             commit_log_path: Some(root.join("dledger-n0")),
-            raft_log: Some(RaftLogConfig {
+            raft_log: Some(RaftLogOpenState {
                 committed_phy_offset: u64::MAX,
             }),
             ..config(root)

@@ -215,21 +215,21 @@ pub struct BenchLoadReport {
 }
 
 struct BenchInFlightRequestSlot {
-    template: BenchRequestFrameSource,
+    template: BenchTemplateOrPresignedFrames,
     scheduled_send_at: Instant,
     /// Popped messages, and how many of their acknowledgements are not answered yet.
     popped_and_unacked_counts: (u64, u64),
 }
 
 /// The requests of a slot.
-enum BenchRequestFrameSource {
+enum BenchTemplateOrPresignedFrames {
     /// One after the other is made of this frame.
     Made(BenchRequestTemplate),
     /// These are sent in turns.
     Signed(Vec<Vec<u8>>),
 }
 
-impl BenchRequestFrameSource {
+impl BenchTemplateOrPresignedFrames {
     fn write(&mut self, counter: u64, offset: u64, now_ms: u64, out: &mut Vec<u8>) {
         match self {
             Self::Made(template) => template.write(counter, offset, now_ms, out),
@@ -341,10 +341,12 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
                     more => template.with_properties(more, &body),
                 };
                 let template = match &load.signed_by {
-                    Some(user) => {
-                        BenchRequestFrameSource::Signed(template.signed(user, SIGNED, unix_ms())?)
-                    }
-                    None => BenchRequestFrameSource::Made(template),
+                    Some(user) => BenchTemplateOrPresignedFrames::Signed(template.signed(
+                        user,
+                        SIGNED,
+                        unix_ms(),
+                    )?),
+                    None => BenchTemplateOrPresignedFrames::Made(template),
                 };
                 Ok(BenchInFlightRequestSlot {
                     template,

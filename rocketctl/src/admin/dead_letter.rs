@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use admin::{AdminClient, MessageExt, MessageSearch, MessageSearchCriteria, MessageSearchLimits};
+use admin::{
+    AdminClient, MessageExt, MessageSearchCriteria, MessageSearchLimits, RunningMessageSearch,
+};
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
 use protocol::body::{MessageQueue, TopicRouteData};
@@ -95,7 +97,7 @@ async fn newest(
         max_scanned: usize::MAX,
         timeout: Duration::MAX,
     };
-    let search = MessageSearch::begin(admin, &route, &topic, all, limits, row).await;
+    let search = RunningMessageSearch::begin(admin, &route, &topic, all, limits, row).await;
     let found = search.finish(admin).await;
     let missing = found.missing.silent.join(", ");
     ensure!(missing.is_empty(), "cannot read {topic} on {missing}");

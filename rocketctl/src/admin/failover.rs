@@ -38,13 +38,13 @@ pub(crate) struct PromoteToMasterArgs {
 }
 
 /// Who decides the role of a broker.
-pub(crate) enum BrokerElectionMode {
+pub(crate) enum QueriedBrokerElectionStatus {
     Controller(Box<ReplicaFailoverStatus>),
     DLedger(Box<DLedgerStatus>),
     Fixed,
 }
 
-impl BrokerElectionMode {
+impl QueriedBrokerElectionStatus {
     pub(crate) async fn of(admin: &AdminClient, broker: &str) -> admin::Result<Self> {
         let is_other_mode = |error: &AdminError| {
             let codes = [REQUEST_CODE_NOT_SUPPORTED, response_code::SYSTEM_ERROR];
@@ -77,16 +77,18 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
     let modes = join_all(
         addresses
             .iter()
-            .map(|at| BrokerElectionMode::of(&impatient, at)),
+            .map(|at| QueriedBrokerElectionStatus::of(&impatient, at)),
     )
     .await;
     let mut dledger = Vec::new();
     let (mut is_fixed, mut has_controller, mut failure) = (false, false, None);
     for (address, mode) in addresses.iter().zip(modes) {
         match mode {
-            Ok(BrokerElectionMode::Controller(_)) => has_controller = true,
-            Ok(BrokerElectionMode::DLedger(status)) => dledger.push((address.as_str(), *status)),
-            Ok(BrokerElectionMode::Fixed) => is_fixed = true,
+            Ok(QueriedBrokerElectionStatus::Controller(_)) => has_controller = true,
+            Ok(QueriedBrokerElectionStatus::DLedger(status)) => {
+                dledger.push((address.as_str(), *status))
+            }
+            Ok(QueriedBrokerElectionStatus::Fixed) => is_fixed = true,
             Err(error) => failure = Some(error),
         }
     }

@@ -16,7 +16,7 @@ use remoting::tls::ClientTlsPemBundle;
 use remoting::{ClientConfig, Credentials, RemotingClient, TlsContext};
 
 use super::Kubectl;
-use crate::admin::failover::{self, BrokerElectionMode};
+use crate::admin::failover::{self, QueriedBrokerElectionStatus};
 use crate::client::block_on;
 
 /// A port of a pod at a local address, until this is dropped.
@@ -70,9 +70,9 @@ pub(super) fn run(kubectl: &Kubectl, name: &str, pod: &str, accept_loss: bool) -
     block_on(async {
         let client = RemotingClient::new(config);
         let admin = AdminClient::new(client.clone(), "");
-        match BrokerElectionMode::of(&admin, &broker.address).await? {
-            BrokerElectionMode::Fixed => Err(failover::fixed_roles_error(&pod)),
-            BrokerElectionMode::Controller(status) => {
+        match QueriedBrokerElectionStatus::of(&admin, &broker.address).await? {
+            QueriedBrokerElectionStatus::Fixed => Err(failover::fixed_roles_error(&pod)),
+            QueriedBrokerElectionStatus::Controller(status) => {
                 let (group, id) = (&status.report.broker_name, status.report.id);
                 let name_server = forward_name_server(kubectl, name)?;
                 let admin = AdminClient::new(client, &name_server.address);
@@ -80,7 +80,7 @@ pub(super) fn run(kubectl: &Kubectl, name: &str, pod: &str, accept_loss: bool) -
                     .await
                     .map(drop)
             }
-            BrokerElectionMode::DLedger(status) => {
+            QueriedBrokerElectionStatus::DLedger(status) => {
                 let place = names::group_of(&pod).zip(names::member_ordinal(&status.leader_id));
                 let (group, ordinal) =
                     place.with_context(|| failover::no_dledger_leader(&status.group))?;

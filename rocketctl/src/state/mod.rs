@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use self::network::{LocalClusterLoopbackNetwork, LocalPodAddressAllocator};
-use self::secrets::LocalClusterCredentials;
+use self::secrets::LocalClusterCredentialPaths;
 
 /// This variable is set for every pod's process. The process then ends with its supervisor, and
 /// `mqshutdown` does not stop it.
@@ -302,8 +302,8 @@ pub(crate) struct LocalClusterState {
     pub(crate) scale_in: Option<String>,
     pub(crate) name_servers: Vec<String>,
     /// How commands reach the servers, if these have users or TLS.
-    #[serde(default, skip_serializing_if = "LocalClusterCredentials::is_open")]
-    pub(crate) access: LocalClusterCredentials,
+    #[serde(default, skip_serializing_if = "LocalClusterCredentialPaths::is_open")]
+    pub(crate) access: LocalClusterCredentialPaths,
     #[serde(rename = "data")]
     pub(crate) data_dir: PathBuf,
     pub(crate) pods: Vec<LocalPodState>,
@@ -323,7 +323,7 @@ impl LocalClusterState {
 pub(crate) fn access_to(
     root: &LocalClustersRootDir,
     servers: &str,
-) -> Option<LocalClusterCredentials> {
+) -> Option<LocalClusterCredentialPaths> {
     let is_asked = |address: &String| servers.split(';').any(|one| one.trim() == address);
     root.clusters()
         .into_iter()

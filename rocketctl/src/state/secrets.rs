@@ -275,7 +275,7 @@ pub(crate) fn removed_users(cluster: &Path, known: &BTreeSet<String>) -> BTreeMa
 /// How this program reaches the servers of a cluster with users or TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct LocalClusterCredentials {
+pub(crate) struct LocalClusterCredentialPaths {
     /// The directory with the user of brokers and tools.
     #[serde(rename = "user", default, skip_serializing_if = "Option::is_none")]
     internal_user_dir: Option<PathBuf>,
@@ -293,7 +293,7 @@ pub(crate) struct LocalClusterCredentials {
     verifies_servers: bool,
 }
 
-impl LocalClusterCredentials {
+impl LocalClusterCredentialPaths {
     pub(crate) fn new(cluster_directory: &Path, name: &str, now: &SecuritySettings) -> Self {
         let of = |secret: String| secret_dir(cluster_directory, &secret);
         let internal_user_dir = now

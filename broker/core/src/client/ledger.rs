@@ -16,7 +16,7 @@ const TAG_BYTES: usize = 48;
 
 /// Something that is kept for a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum ClientRegistrationKey {
+pub enum ConnectionRegistrationItem {
     /// Its client id; a connection should have only one.
     ClientId(Arc<str>),
     /// Its membership in this producer group.
@@ -27,7 +27,7 @@ pub enum ClientRegistrationKey {
     Session,
 }
 
-impl ClientRegistrationKey {
+impl ConnectionRegistrationItem {
     fn name(&self) -> &str {
         match self {
             Self::ClientId(id) => id,
@@ -57,13 +57,13 @@ struct ClientRegistrationMemoryTable {
 #[derive(Debug, Default)]
 struct ConnectionRegistrationMemory {
     total_bytes: usize,
-    bytes_by_registration: HashMap<ClientRegistrationKey, usize>,
+    bytes_by_registration: HashMap<ConnectionRegistrationItem, usize>,
 }
 
 impl ClientRegistrationMemoryTracker {
     /// Counts a registration, or its renewal. Returns false if there is no room for it.
     #[must_use]
-    pub fn admit(&self, connection: u64, registration: ClientRegistrationKey) -> bool {
+    pub fn admit(&self, connection: u64, registration: ConnectionRegistrationItem) -> bool {
         self.admit_all(connection, [(registration, 0)])
     }
 
@@ -71,14 +71,14 @@ impl ClientRegistrationMemoryTracker {
     /// connection must share.
     #[must_use]
     pub fn admit_client_id(&self, connection: u64, id: &Arc<str>) -> Option<Arc<str>> {
-        let registration = ClientRegistrationKey::ClientId(Arc::clone(id));
+        let registration = ConnectionRegistrationItem::ClientId(Arc::clone(id));
         if !self.admit(connection, registration.clone()) {
             return None;
         }
         let accounts = self.0.lock();
         let entries = &accounts.connections.get(&connection)?.bytes_by_registration;
         match entries.get_key_value(&registration)?.0 {
-            ClientRegistrationKey::ClientId(counted) => Some(Arc::clone(counted)),
+            ConnectionRegistrationItem::ClientId(counted) => Some(Arc::clone(counted)),
             _ => None,
         }
     }
@@ -87,7 +87,7 @@ impl ClientRegistrationMemoryTracker {
     #[must_use]
     pub fn admit_consumer(&self, connection: u64, data: &ConsumerData) -> bool {
         let bytes = data.subscription_data_set.iter().map(subscription_bytes);
-        let group = ClientRegistrationKey::Consumer(data.group_name.clone());
+        let group = ConnectionRegistrationItem::Consumer(data.group_name.clone());
         self.admit_all(connection, [(group, bytes.sum())])
     }
 
@@ -104,10 +104,10 @@ impl ClientRegistrationMemoryTracker {
             bytes += subscription_bytes(&data);
             copy += ENTRY_BYTES / 2 + data.topic.len() + data.sub_string.len();
         }
-        let group = ClientRegistrationKey::Consumer(group.to_owned());
+        let group = ConnectionRegistrationItem::Consumer(group.to_owned());
         self.admit_all(
             connection,
-            [(group, bytes), (ClientRegistrationKey::Session, copy)],
+            [(group, bytes), (ConnectionRegistrationItem::Session, copy)],
         )
     }
 
@@ -115,7 +115,7 @@ impl ClientRegistrationMemoryTracker {
     fn admit_all<const N: usize>(
         &self,
         connection: u64,
-        registrations: [(ClientRegistrationKey, usize); N],
+        registrations: [(ConnectionRegistrationItem, usize); N],
     ) -> bool {
         let registrations = registrations.map(|(registration, more)| {
             let bytes = ENTRY_BYTES + 2 * registration.name().len() + more;
@@ -141,7 +141,7 @@ impl ClientRegistrationMemoryTracker {
     }
 
     /// Ends the count of one registration.
-    pub fn release(&self, connection: u64, registration: &ClientRegistrationKey) {
+    pub fn release(&self, connection: u64, registration: &ConnectionRegistrationItem) {
         let accounts = &mut *self.0.lock();
         if let Some(account) = accounts.connections.get_mut(&connection) {
             let bytes = account
@@ -185,7 +185,7 @@ mod tests {
         let admitted = ["A", "B", "C", "D", "A"].map(|group| admit(1, group));
         assert_eq!(admitted, [true, true, true, false, true]);
         assert!(admit(2, "D"));
-        ledger.release(1, &ClientRegistrationKey::Consumer("B".to_owned()));
+        ledger.release(1, &ConnectionRegistrationItem::Consumer("B".to_owned()));
         assert!(admit(1, "D"));
     }
 
@@ -195,7 +195,7 @@ mod tests {
         let admit = |group| ledger.admit_session(1, group, consumer(group).subscription_data_set);
         let admitted = ["A", "B", "C"].map(admit);
         assert_eq!(admitted, [true, true, false]);
-        ledger.release(1, &ClientRegistrationKey::Session);
+        ledger.release(1, &ConnectionRegistrationItem::Session);
         assert!(ledger.admit_consumer(1, &consumer("D")));
     }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 pub use consumer::{ConsumerGroup, ConsumerManager, ConsumerRegistrationOutcome};
 pub use forced_rebalance::ForcedRebalanceTable;
 pub use forwarding::{ForwardedRequestGuard, RequestForwardingState};
-pub use ledger::{ClientRegistrationKey, ClientRegistrationMemoryTracker};
+pub use ledger::{ClientRegistrationMemoryTracker, ConnectionRegistrationItem};
 pub use producer::ProducerManager;
 use protocol::LanguageCode;
 use remoting::Connection;

@@ -14,7 +14,7 @@ use store::{AppendPriorityOnFullDisk, ConsumeQueue, MessageStore, PutError, PutM
 
 use crate::metadata::topic::{TRANS_HALF_TOPIC, TopicConfigManager, validate_name};
 use crate::node::stats::BrokerStatsManager;
-use crate::state_log::{DelayedDeliveryProgress, StateLog};
+use crate::state_log::{DelayLevelAndTimerProgress, StateLog};
 use crate::stored_message::{copy_of, text_property};
 
 /// Limit of messages that are read and delivered at once.
@@ -255,7 +255,7 @@ impl DueMessageDeliverer {
     }
 
     /// Notes progress that no delivery has brought into the log.
-    pub(super) fn note_progress(&self, progress: &DelayedDeliveryProgress) {
+    pub(super) fn note_progress(&self, progress: &DelayLevelAndTimerProgress) {
         self.state_log.note_progress(progress);
     }
 
@@ -318,7 +318,7 @@ impl DueMessageDeliverer {
     pub(super) fn deliver(
         &self,
         messages: &[DueDelayedMessage<'_>],
-        progress: &DelayedDeliveryProgress,
+        progress: &DelayLevelAndTimerProgress,
         target: &DueMessageDestination,
     ) -> Result<u64, DueMessageDeliveryError> {
         match target {
@@ -351,7 +351,7 @@ impl DueMessageDeliverer {
     pub(super) fn store(
         &self,
         messages: &[DueDelayedMessage<'_>],
-        progress: Option<&DelayedDeliveryProgress>,
+        progress: Option<&DelayLevelAndTimerProgress>,
     ) -> Result<u64, DueMessageDeliveryError> {
         match self.append(messages, progress) {
             Err(DueMessageDeliveryError::Unusable(_)) => {}
@@ -379,7 +379,7 @@ impl DueMessageDeliverer {
     fn append(
         &self,
         messages: &[DueDelayedMessage<'_>],
-        progress: Option<&DelayedDeliveryProgress>,
+        progress: Option<&DelayLevelAndTimerProgress>,
     ) -> Result<u64, DueMessageDeliveryError> {
         if messages.is_empty() {
             return Ok(0);

@@ -37,7 +37,7 @@ use crate::config_file::ConfigFileWriter;
 use crate::metadata::offset::push_integer_map;
 use crate::metadata::topic::SCHEDULE_TOPIC;
 use crate::service::{CLOCK_CHECK_INTERVAL, Service, ServiceNextStepSchedule, ServiceWakeupSignal};
-use crate::state_log::DelayedDeliveryProgress;
+use crate::state_log::DelayLevelAndTimerProgress;
 
 /// Smaller differences are not corrected. A message may be slightly newer than the last reading of
 /// the clock.
@@ -91,7 +91,7 @@ pub fn queue_of_level(level: i32) -> i32 {
 type QueueOffsetsByDelayLevel = BTreeMap<i32, i64>;
 
 /// The messages of a delay level that are not delivered yet.
-pub struct DelayLevelBacklog {
+pub struct DelayLevelBacklogStats {
     pub level: i32,
     /// The queue offset of the first one.
     pub next_queue_offset: i64,
@@ -110,12 +110,12 @@ pub struct ScheduleMessageService {
     timer_precision_ms: Option<i64>,
     /// Messages below this position become timer messages.
     expiring_below_phy_offset: AtomicU64,
-    progress: Mutex<DelayLevelProgress>,
+    progress: Mutex<AllDelayLevelsProgress>,
     signal: Arc<ServiceWakeupSignal>,
 }
 
 #[derive(Debug, Default)]
-struct DelayLevelProgress {
+struct AllDelayLevelsProgress {
     offsets: QueueOffsetsByDelayLevel,
     /// The offsets up to which delivered messages are visible to consumers. In a dledger group the
     /// others may still be lost.
@@ -136,13 +136,13 @@ struct DelayLevelProgress {
     pending_checkpoint: Option<(u64, String)>,
 }
 
-struct DelayLevelWorker {
+struct ScheduleMessageWorker {
     schedule: Arc<ScheduleMessageService>,
     destination: DueMessageDestination,
     state: ScheduleMessageWorkerState,
 }
 
-impl Service for DelayLevelWorker {
+impl Service for ScheduleMessageWorker {
     fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.schedule.signal
     }
@@ -209,11 +209,11 @@ impl ScheduleMessageService {
             levels,
             timer_precision_ms: None,
             expiring_below_phy_offset: AtomicU64::new(0),
-            progress: Mutex::new(DelayLevelProgress {
+            progress: Mutex::new(AllDelayLevelsProgress {
                 confirmed_offsets: wrapper.offset_table.clone(),
                 offsets: wrapper.offset_table,
                 version: wrapper.data_version.unwrap_or_default(),
-                ..DelayLevelProgress::default()
+                ..AllDelayLevelsProgress::default()
             }),
             signal: Arc::default(),
         })
@@ -260,7 +260,7 @@ impl ScheduleMessageService {
 
     /// The service that delivers to this destination, and saves the offsets when it stops.
     pub fn service(self: &Arc<Self>, destination: DueMessageDestination) -> impl Service + use<> {
-        DelayLevelWorker {
+        ScheduleMessageWorker {
             schedule: Arc::clone(self),
             destination,
             state: ScheduleMessageWorkerState::default(),
@@ -352,8 +352,8 @@ impl ScheduleMessageService {
     }
 
     /// The offsets of all levels.
-    pub fn delivery_progress(&self) -> DelayedDeliveryProgress {
-        DelayedDeliveryProgress::of_levels(self.progress.lock().offsets.clone())
+    pub fn delivery_progress(&self) -> DelayLevelAndTimerProgress {
+        DelayLevelAndTimerProgress::of_levels(self.progress.lock().offsets.clone())
     }
 
     /// Replaces the table by that of the state log.
@@ -417,14 +417,14 @@ impl ScheduleMessageService {
 
     /// What each level that was ever used has not delivered yet. A level that has delivered nothing
     /// begins with its first message.
-    pub fn waiting(&self) -> Vec<DelayLevelBacklog> {
+    pub fn waiting(&self) -> Vec<DelayLevelBacklogStats> {
         let offsets = self.progress.lock().offsets.clone();
         let of_level = |level: i32| {
             let queue_id = queue_of_level(level);
             let end = self.store.max_offset(SCHEDULE_TOPIC, queue_id);
             let begin = self.store.min_offset(SCHEDULE_TOPIC, queue_id);
             let next_queue_offset = offsets.get(&level).copied().unwrap_or(0).max(begin);
-            (end > 0).then(|| DelayLevelBacklog {
+            (end > 0).then(|| DelayLevelBacklogStats {
                 level,
                 next_queue_offset,
                 message_count: (end - next_queue_offset).max(0),
@@ -600,7 +600,7 @@ impl ScheduleMessageService {
             next = ServiceNextStepSchedule::Again;
         }
         let count = i64::try_from(due.len()).unwrap_or(0);
-        let progress = DelayedDeliveryProgress::of_levels([(level, offset + count)]);
+        let progress = DelayLevelAndTimerProgress::of_levels([(level, offset + count)]);
         let end = self.deliver(&due, &progress, target)?;
         self.advance(level, offset + count, end, generation);
         Ok(if matches!(next, ServiceNextStepSchedule::At(_)) {
@@ -656,7 +656,7 @@ impl ScheduleMessageService {
     fn deliver(
         &self,
         messages: &[DelayedMessageRef],
-        progress: &DelayedDeliveryProgress,
+        progress: &DelayLevelAndTimerProgress,
         target: &DueMessageDestination,
     ) -> Result<u64, DueMessageDeliveryError> {
         let mut bytes = Vec::new();
@@ -703,7 +703,7 @@ impl ScheduleMessageService {
     }
 }
 
-impl DelayLevelProgress {
+impl AllDelayLevelsProgress {
     /// Notes that everything up to this position is visible.
     fn mark_visible(&mut self, confirm: u64) {
         while let Some(&(end, level, offset)) = self.unconfirmed_deliveries.front()

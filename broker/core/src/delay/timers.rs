@@ -35,7 +35,7 @@ use super::delivery::{
     DueMessageDestination, RETRY_AFTER, batch_len,
 };
 use crate::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
-use crate::state_log::DelayedDeliveryProgress;
+use crate::state_log::DelayLevelAndTimerProgress;
 
 /// The clock of another member may be ahead by this much.
 const MAX_CLOCK_SKEW_MS: i64 = 10_000;
@@ -1048,7 +1048,7 @@ impl TimerMessageService {
         slot: &TimerMessagesDueAtSameTime,
         count: usize,
         now: i64,
-        progress: &DelayedDeliveryProgress,
+        progress: &DelayLevelAndTimerProgress,
         target: &DueMessageDestination,
     ) -> Result<u64, DueMessageDeliveryError> {
         let places: &Vec<_> = &slot.entries[slot.delivered_count..][..count]
@@ -1398,8 +1398,8 @@ impl TimerWorkerState {
 
     /// Progress as the state log gets it. This broker may still be indexing records that the last
     /// master had handled.
-    fn to_log(&self, progress: TimerDeliveryProgress) -> DelayedDeliveryProgress {
-        DelayedDeliveryProgress::of_timers(TimerDeliveryProgress {
+    fn to_log(&self, progress: TimerDeliveryProgress) -> DelayLevelAndTimerProgress {
+        DelayLevelAndTimerProgress::of_timers(TimerDeliveryProgress {
             queue_offset: progress.queue_offset.max(self.peer_progress.queue_offset),
             ..progress
         })

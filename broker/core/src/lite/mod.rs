@@ -31,7 +31,7 @@ const NAMES_PER_ROW: usize = 32;
 
 /// A client of a group that consumes the lite topics of a parent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LiteClientKey<'a> {
+pub struct LiteParentTopicGroupClientKey<'a> {
     /// The parent topic.
     pub parent_topic: &'a str,
     /// The consumer group.
@@ -40,7 +40,7 @@ pub struct LiteClientKey<'a> {
     pub client_id: &'a str,
 }
 
-impl LiteClientKey<'_> {
+impl LiteParentTopicGroupClientKey<'_> {
     /// What the client's pops wait for, in the place of a topic. No topic has such a name.
     pub fn waiting_name(&self, is_wildcard: bool) -> String {
         waiting_name(
@@ -78,7 +78,7 @@ pub(crate) struct LiteSubscriptionStateLogRow {
 
 impl LiteSubscriptionStateLogRow {
     fn all(
-        key: LiteClientKey<'_>,
+        key: LiteParentTopicGroupClientKey<'_>,
         state: LiteTopicSubscriberStatus,
         names: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> Vec<Self> {
@@ -93,8 +93,8 @@ impl LiteSubscriptionStateLogRow {
         names.chunks(NAMES_PER_ROW).map(row).collect()
     }
 
-    fn key(&self) -> LiteClientKey<'_> {
-        LiteClientKey {
+    fn key(&self) -> LiteParentTopicGroupClientKey<'_> {
+        LiteParentTopicGroupClientKey {
             parent_topic: &self.parent,
             group: &self.group,
             client_id: &self.client,
@@ -269,24 +269,29 @@ impl LiteSubscriptionTableInner {
         self.groups_by_parent_topic.get_mut(parent)?.get_mut(group)
     }
 
-    fn client(&self, key: LiteClientKey<'_>) -> Option<&LiteClientState> {
+    fn client(&self, key: LiteParentTopicGroupClientKey<'_>) -> Option<&LiteClientState> {
         self.group(key.parent_topic, key.group)?
             .clients
             .get(key.client_id)
     }
 
-    fn client_mut(&mut self, key: LiteClientKey<'_>) -> Option<&mut LiteClientState> {
+    fn client_mut(
+        &mut self,
+        key: LiteParentTopicGroupClientKey<'_>,
+    ) -> Option<&mut LiteClientState> {
         let group = self.group_mut(key.parent_topic, key.group)?;
         group.clients.get_mut(key.client_id)
     }
 
-    fn all_clients(&self) -> impl Iterator<Item = (LiteClientKey<'_>, &LiteClientState)> {
+    fn all_clients(
+        &self,
+    ) -> impl Iterator<Item = (LiteParentTopicGroupClientKey<'_>, &LiteClientState)> {
         self.groups_by_parent_topic
             .iter()
             .flat_map(|(parent_topic, groups)| {
                 groups.iter().flat_map(move |(group, members)| {
                     members.clients.iter().map(move |(client_id, state)| {
-                        let key = LiteClientKey {
+                        let key = LiteParentTopicGroupClientKey {
                             parent_topic,
                             group,
                             client_id,
@@ -298,7 +303,7 @@ impl LiteSubscriptionTableInner {
     }
 
     /// Adds the client if it is missing.
-    fn insert_client(&mut self, key: LiteClientKey<'_>) {
+    fn insert_client(&mut self, key: LiteParentTopicGroupClientKey<'_>) {
         if self.client(key).is_none() {
             let groups = self
                 .groups_by_parent_topic
@@ -310,11 +315,11 @@ impl LiteSubscriptionTableInner {
         }
     }
 
-    fn has_room_for(&self, key: LiteClientKey<'_>) -> bool {
+    fn has_room_for(&self, key: LiteParentTopicGroupClientKey<'_>) -> bool {
         self.client_count < MAX_CLIENTS || self.client(key).is_some()
     }
 
-    fn remove_client_if_empty(&mut self, key: LiteClientKey<'_>) -> Option<()> {
+    fn remove_client_if_empty(&mut self, key: LiteParentTopicGroupClientKey<'_>) -> Option<()> {
         let groups = self.groups_by_parent_topic.get_mut(key.parent_topic)?;
         let clients = &mut groups.get_mut(key.group)?.clients;
         let client = clients.get(key.client_id)?;
@@ -398,7 +403,7 @@ impl LiteSubscriptionTableInner {
     /// Decides what a request changes.
     fn plan(
         &self,
-        key: LiteClientKey<'_>,
+        key: LiteParentTopicGroupClientKey<'_>,
         action: LiteSubscriptionAction,
         names: &BTreeSet<String>,
         rules: LiteSubscriptionRules,
@@ -471,7 +476,7 @@ impl LiteSubscriptionTableInner {
                 let has_room = self.eviction_count + taken_over < rules.broker_quota;
                 let state = if has_room { Evicted } else { Ended };
                 let client_id = &**other;
-                let other_key = LiteClientKey { client_id, ..key };
+                let other_key = LiteParentTopicGroupClientKey { client_id, ..key };
                 rows.extend(LiteSubscriptionStateLogRow::all(other_key, state, [name]));
                 outcome
                     .evictions
@@ -537,7 +542,7 @@ impl LiteSubscriptionTable {
     /// If a quota would be exceeded. Nothing has changed then.
     pub fn change(
         &self,
-        key: LiteClientKey<'_>,
+        key: LiteParentTopicGroupClientKey<'_>,
         action: LiteSubscriptionAction,
         names: &BTreeSet<String>,
         rules: LiteSubscriptionRules,
@@ -574,7 +579,11 @@ impl LiteSubscriptionTable {
     }
 
     /// Must follow each successful [`Self::change`].
-    pub fn resume(&self, key: LiteClientKey<'_>, suspended_polls: &PullRequestHoldService) {
+    pub fn resume(
+        &self,
+        key: LiteParentTopicGroupClientKey<'_>,
+        suspended_polls: &PullRequestHoldService,
+    ) {
         if let Some(client) = self.table.lock().client_mut(key) {
             client.pending_offset_change_count =
                 client.pending_offset_change_count.saturating_sub(1);
@@ -584,7 +593,10 @@ impl LiteSubscriptionTable {
 
     /// Ends all subscriptions of the clients that `is_gone` selects. It also gets the time since
     /// the client's last request. Only for a master.
-    pub fn remove_clients(&self, is_gone: impl Fn(LiteClientKey<'_>, Duration) -> bool) {
+    pub fn remove_clients(
+        &self,
+        is_gone: impl Fn(LiteParentTopicGroupClientKey<'_>, Duration) -> bool,
+    ) {
         let now = self.clock.monotonic();
         self.update(|table| {
             let (mut rows, mut gone) = (Vec::new(), Vec::new());
@@ -601,7 +613,7 @@ impl LiteSubscriptionTable {
             }
             table.commit(rows);
             for [parent_topic, group, client_id] in &gone {
-                table.remove_client_if_empty(LiteClientKey {
+                table.remove_client_if_empty(LiteParentTopicGroupClientKey {
                     parent_topic,
                     group,
                     client_id,
@@ -659,14 +671,14 @@ impl LiteSubscriptionTable {
     /// expire.
     pub fn mark_all_ready(
         &self,
-        is_selected: impl Fn(LiteClientKey<'_>) -> bool,
+        is_selected: impl Fn(LiteParentTopicGroupClientKey<'_>) -> bool,
         suspended_polls: &PullRequestHoldService,
     ) {
         let now = self.clock.monotonic();
         for (parent_topic, groups) in &mut self.table.lock().groups_by_parent_topic {
             for (group, members) in groups {
                 for (client_id, state) in &mut members.clients {
-                    let key = LiteClientKey {
+                    let key = LiteParentTopicGroupClientKey {
                         parent_topic,
                         group,
                         client_id,
@@ -698,7 +710,7 @@ impl LiteSubscriptionTable {
     /// If a new client of a wildcard group finds no room.
     pub fn begin_pop(
         &self,
-        key: LiteClientKey<'_>,
+        key: LiteParentTopicGroupClientKey<'_>,
         is_wildcard: bool,
         attempt: &str,
         connection: u64,
@@ -748,7 +760,7 @@ impl LiteSubscriptionTable {
     }
 
     /// Takes the next lite topic that may have messages for the client.
-    pub fn take_ready(&self, key: LiteClientKey<'_>) -> Option<Arc<str>> {
+    pub fn take_ready(&self, key: LiteParentTopicGroupClientKey<'_>) -> Option<Arc<str>> {
         let mut table = self.table.lock();
         let group = table.group_mut(key.parent_topic, key.group)?;
         let client = group.clients.get_mut(key.client_id)?;
@@ -760,7 +772,7 @@ impl LiteSubscriptionTable {
     }
 
     /// Undoes [`Self::take_ready`], because the pop could not finish with this lite topic.
-    pub fn put_back(&self, key: LiteClientKey<'_>, name: Arc<str>) {
+    pub fn put_back(&self, key: LiteParentTopicGroupClientKey<'_>, name: Arc<str>) {
         let mut table = self.table.lock();
         let Some(group) = table.group_mut(key.parent_topic, key.group) else {
             return;
@@ -775,7 +787,12 @@ impl LiteSubscriptionTable {
     }
 
     /// Notes that an attempt of the client has got messages of these lite topics.
-    pub fn note_delivery(&self, key: LiteClientKey<'_>, attempt: &str, names: Vec<Arc<str>>) {
+    pub fn note_delivery(
+        &self,
+        key: LiteParentTopicGroupClientKey<'_>,
+        attempt: &str,
+        names: Vec<Arc<str>>,
+    ) {
         if let Some(client) = self.table.lock().client_mut(key) {
             client.last_consume_at = Some(self.clock.monotonic());
             client.last_pop_attempt = (attempt.into(), names);
@@ -783,7 +800,11 @@ impl LiteSubscriptionTable {
     }
 
     /// Wakes a pop that waits for the client's ready list, if that is not empty.
-    pub fn wake_if_ready(&self, key: LiteClientKey<'_>, suspended_polls: &PullRequestHoldService) {
+    pub fn wake_if_ready(
+        &self,
+        key: LiteParentTopicGroupClientKey<'_>,
+        suspended_polls: &PullRequestHoldService,
+    ) {
         let table = self.table.lock();
         let Some(group) = table.group(key.parent_topic, key.group) else {
             return;

@@ -12,8 +12,8 @@ const EXCLUSIVE: LiteSubscriptionRules = LiteSubscriptionRules {
     ..RULES
 };
 
-fn key(client_id: &str) -> LiteClientKey<'_> {
-    LiteClientKey {
+fn key(client_id: &str) -> LiteParentTopicGroupClientKey<'_> {
+    LiteParentTopicGroupClientKey {
         parent_topic: "P",
         group: "G",
         client_id,

@@ -36,7 +36,7 @@ const POP_COUNT_UNIT: usize = 1 << 32;
 
 /// Identifies a queue by its address. The address is valid while a pull has a reference to the
 /// queue.
-type SuspendedPullQueueKey = usize;
+type ConsumeQueuePointerKey = usize;
 
 /// A checked pull with everything that is needed to run it again later.
 pub struct ValidatedPullRequest {
@@ -124,9 +124,10 @@ pub struct SuspendedPull {
 struct SuspendedPullTable {
     next_id: u64,
     /// Looked up for each new message. Clients do not choose the keys, so a fast hash is safe.
-    pulls_by_queue: HashMap<SuspendedPullQueueKey, Vec<SuspendedPull>, foldhash::fast::RandomState>,
-    deadlines: BTreeMap<(Instant, u64), SuspendedPullQueueKey>,
-    pulls_by_connection_id: HashMap<u64, SmallVec<[(u64, SuspendedPullQueueKey); 4]>>,
+    pulls_by_queue:
+        HashMap<ConsumeQueuePointerKey, Vec<SuspendedPull>, foldhash::fast::RandomState>,
+    deadlines: BTreeMap<(Instant, u64), ConsumeQueuePointerKey>,
+    pulls_by_connection_id: HashMap<u64, SmallVec<[(u64, ConsumeQueuePointerKey); 4]>>,
 }
 
 /// All waiting pulls.
@@ -139,7 +140,7 @@ pub struct PullRequestHoldService {
     earlier_deadline_added: Notify,
 }
 
-fn key(queue: &Arc<ConsumeQueue>) -> SuspendedPullQueueKey {
+fn key(queue: &Arc<ConsumeQueue>) -> ConsumeQueuePointerKey {
     Arc::as_ptr(queue) as usize
 }
 
@@ -336,7 +337,7 @@ impl PullRequestHoldService {
 }
 
 impl SuspendedPullTable {
-    fn take(&mut self, queue: SuspendedPullQueueKey, id: u64) -> Option<SuspendedPull> {
+    fn take(&mut self, queue: ConsumeQueuePointerKey, id: u64) -> Option<SuspendedPull> {
         let waiting = self.pulls_by_queue.get_mut(&queue)?;
         let at = waiting.iter().position(|h| h.id == id)?;
         let suspended = waiting.swap_remove(at);

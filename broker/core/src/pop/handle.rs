@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::queue::PopBatchId;
-use super::{PopQueueId, PopSourceTopicKind};
+use super::{PopSourceTopicKind, PopTopicKindAndQueueId};
 
 /// The number that upstream gives to the revive queue of ordered groups.
 pub const ORDERED: i32 = 999;
@@ -20,7 +20,7 @@ pub struct ReceiptHandle {
     /// Only its value for ordered groups has a meaning.
     pub revive_queue_id: i32,
     /// The queue.
-    pub queue: PopQueueId,
+    pub queue: PopTopicKindAndQueueId,
     /// The broker group that has the message. The name contains no blank.
     pub broker_name: Box<str>,
     /// The message's offset in the queue.
@@ -48,7 +48,7 @@ impl fmt::Display for ReceiptHandle {
                 },
             invisible_ms,
             revive_queue_id,
-            queue: PopQueueId { topic_kind, id },
+            queue: PopTopicKindAndQueueId { topic_kind, id },
             broker_name,
             queue_offset: offset,
             lite_topic,
@@ -96,7 +96,7 @@ impl FromStr for ReceiptHandle {
             batch,
             invisible_ms,
             revive_queue_id,
-            queue: PopQueueId { topic_kind, id },
+            queue: PopTopicKindAndQueueId { topic_kind, id },
             broker_name,
             queue_offset: next(parts)?,
             lite_topic: parts

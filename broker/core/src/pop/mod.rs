@@ -67,14 +67,14 @@ impl PopSourceTopicKind {
 
 /// A queue from which a group pops messages of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PopQueueId {
+pub struct PopTopicKindAndQueueId {
     /// Which topic it belongs to.
     pub topic_kind: PopSourceTopicKind,
     /// Its id there.
     pub id: i32,
 }
 
-impl PopQueueId {
+impl PopTopicKindAndQueueId {
     /// The only queue of a lite topic.
     pub const LITE: Self = Self {
         topic_kind: PopSourceTopicKind::Topic,
@@ -84,21 +84,21 @@ impl PopQueueId {
 
 /// What one group has popped from one topic, or from the queue of one lite topic.
 #[derive(Debug)]
-pub struct TopicPopLeases {
+pub struct GroupTopicPopLeases {
     /// The consumer group.
     pub group: Box<str>,
     /// The topic.
     pub topic: Box<str>,
-    lease_queues: Mutex<TopicPopLeasesInner>,
+    lease_queues: Mutex<GroupTopicPopLeasesInner>,
 }
 
-/// The queues of a [`TopicPopLeases`].
+/// The queues of a [`GroupTopicPopLeases`].
 #[derive(Debug, Default)]
-pub struct TopicPopLeasesInner {
+pub struct GroupTopicPopLeasesInner {
     /// The leases by queue. A queue that nobody has popped from is missing.
-    pub queues: BTreeMap<PopQueueId, QueuePopLeases>,
+    pub queues: BTreeMap<PopTopicKindAndQueueId, QueuePopLeases>,
     /// Queues that a thread reads from disk at the moment, without the lock.
-    pub queues_being_read: HashSet<PopQueueId>,
+    pub queues_being_read: HashSet<PopTopicKindAndQueueId>,
     /// A consumer found only queues that were being read. It must be woken.
     pub needs_consumer_wakeup: bool,
     /// When a consumer has last asked for messages, on the monotonic clock.
@@ -107,17 +107,17 @@ pub struct TopicPopLeasesInner {
     is_closed: bool,
 }
 
-impl TopicPopLeasesInner {
+impl GroupTopicPopLeasesInner {
     /// Whether [`QueuePopLeases::is_idle`] holds for all queues.
     pub fn is_idle(&self) -> bool {
         self.queues.values().all(QueuePopLeases::is_idle)
     }
 }
 
-impl TopicPopLeases {
+impl GroupTopicPopLeases {
     /// Locks the book. Returns `None` if it is no longer used, because the leases must be read
     /// again from the log.
-    pub fn lock(&self) -> Option<MutexGuard<'_, TopicPopLeasesInner>> {
+    pub fn lock(&self) -> Option<MutexGuard<'_, GroupTopicPopLeasesInner>> {
         Some(self.lease_queues.lock()).filter(|lease_queues| !lease_queues.is_closed)
     }
 }
@@ -130,7 +130,7 @@ pub struct AutoRenewedPopBatch {
     /// The topic.
     pub topic: Box<str>,
     /// The queue.
-    pub queue: PopQueueId,
+    pub queue: PopTopicKindAndQueueId,
     /// The batch.
     pub batch: PopBatchId,
     /// The lease lasts at least until this time, in ms since 1970.
@@ -141,7 +141,9 @@ type AutoRenewedPopBatchesByConsumer = HashMap<PopAutoRenewConsumerId, Vec<AutoR
 
 /// Leases while they are being read from the log.
 #[derive(Debug, Default)]
-pub struct PopLeaseTableLoader(HashMap<(Box<str>, Box<str>), BTreeMap<PopQueueId, QueuePopLeases>>);
+pub struct PopLeaseTableLoader(
+    HashMap<(Box<str>, Box<str>), BTreeMap<PopTopicKindAndQueueId, QueuePopLeases>>,
+);
 
 impl PopLeaseTableLoader {
     /// Adds the content of a record, for the queues that `applies` accepts by group, topic and id.
@@ -149,7 +151,7 @@ impl PopLeaseTableLoader {
     pub fn record(
         &mut self,
         body: &[u8],
-        mut applies: impl FnMut(&str, &str, PopQueueId) -> bool,
+        mut applies: impl FnMut(&str, &str, PopTopicKindAndQueueId) -> bool,
     ) -> Result<(), record::MalformedPopLeaseRecord> {
         record::read(body, |entry| match entry {
             PopLeaseRecordEntry::GroupCleared(cleared) => {
@@ -172,7 +174,7 @@ impl PopLeaseTableLoader {
     /// All queues, with group and topic.
     pub fn queues(
         &mut self,
-    ) -> impl Iterator<Item = (&str, &str, PopQueueId, &mut QueuePopLeases)> {
+    ) -> impl Iterator<Item = (&str, &str, PopTopicKindAndQueueId, &mut QueuePopLeases)> {
         self.0.iter_mut().flat_map(|((group, topic), queues)| {
             queues
                 .iter_mut()
@@ -182,7 +184,7 @@ impl PopLeaseTableLoader {
 }
 
 /// Sorted, so that the same requests always lead to the same log.
-type PopLeasesByConsumerGroup = BTreeMap<Box<str>, BTreeMap<Box<str>, Arc<TopicPopLeases>>>;
+type PopLeasesByConsumerGroup = BTreeMap<Box<str>, BTreeMap<Box<str>, Arc<GroupTopicPopLeases>>>;
 
 /// All leases of this broker.
 #[derive(Debug)]
@@ -230,14 +232,14 @@ struct PopReviveWakeupTimer {
 
 impl PopLeaseTable {
     /// What this group has popped from this topic.
-    pub fn open(&self, group: &str, topic: &str) -> Arc<TopicPopLeases> {
+    pub fn open(&self, group: &str, topic: &str) -> Arc<GroupTopicPopLeases> {
         if let Some(known) = self.find(group, topic) {
             return known;
         }
         let mut table = self.table.write();
         let topics = table.entry(group.into()).or_default();
         let new = || {
-            Arc::new(TopicPopLeases {
+            Arc::new(GroupTopicPopLeases {
                 group: group.into(),
                 topic: topic.into(),
                 lease_queues: Mutex::default(),
@@ -247,13 +249,13 @@ impl PopLeaseTable {
     }
 
     /// The same if the group has popped from the topic.
-    pub fn find(&self, group: &str, topic: &str) -> Option<Arc<TopicPopLeases>> {
+    pub fn find(&self, group: &str, topic: &str) -> Option<Arc<GroupTopicPopLeases>> {
         let table = self.table.read();
         table.get(group)?.get(topic).cloned()
     }
 
     /// All groups and topics.
-    pub fn all(&self) -> Vec<Arc<TopicPopLeases>> {
+    pub fn all(&self) -> Vec<Arc<GroupTopicPopLeases>> {
         let table = self.table.read();
         table.values().flat_map(BTreeMap::values).cloned().collect()
     }
@@ -262,8 +264,8 @@ impl PopLeaseTable {
     /// say everything.
     pub fn remove_if(
         &self,
-        topic_leases: &TopicPopLeases,
-        is_done: impl FnOnce(&TopicPopLeasesInner) -> bool,
+        topic_leases: &GroupTopicPopLeases,
+        is_done: impl FnOnce(&GroupTopicPopLeasesInner) -> bool,
     ) {
         let mut table = self.table.write();
         let mut lease_queues = topic_leases.lease_queues.lock();
@@ -279,21 +281,24 @@ impl PopLeaseTable {
     }
 
     /// [`Self::remove_if`] no message is on lease.
-    pub fn remove_if_idle(&self, topic_leases: &TopicPopLeases) {
+    pub fn remove_if_idle(&self, topic_leases: &GroupTopicPopLeases) {
         if topic_leases
             .lock()
             .is_some_and(|lease_queues| lease_queues.is_idle())
         {
-            self.remove_if(topic_leases, TopicPopLeasesInner::is_idle);
+            self.remove_if(topic_leases, GroupTopicPopLeasesInner::is_idle);
         }
     }
 
     /// Removes the leases of the queues that `is_deleted` selects by group, topic and id.
-    pub fn remove_queues(&self, mut is_deleted: impl FnMut(&str, &str, PopQueueId) -> bool) {
+    pub fn remove_queues(
+        &self,
+        mut is_deleted: impl FnMut(&str, &str, PopTopicKindAndQueueId) -> bool,
+    ) {
         // Leases that are being read may include these queues, so they are read again.
         *self.generation.lock() += 1;
         for topic_leases in self.all() {
-            let TopicPopLeases {
+            let GroupTopicPopLeases {
                 group,
                 topic,
                 lease_queues,
@@ -363,12 +368,12 @@ impl PopLeaseTable {
         }
         let mut table = PopLeasesByConsumerGroup::new();
         for ((group, topic), queues) in reading.0 {
-            let topic_leases = TopicPopLeases {
+            let topic_leases = GroupTopicPopLeases {
                 group: group.clone(),
                 topic: topic.clone(),
-                lease_queues: Mutex::new(TopicPopLeasesInner {
+                lease_queues: Mutex::new(GroupTopicPopLeasesInner {
                     queues,
-                    ..TopicPopLeasesInner::default()
+                    ..GroupTopicPopLeasesInner::default()
                 }),
             };
             let topics = table.entry(group).or_default();

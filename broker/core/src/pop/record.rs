@@ -24,7 +24,7 @@ use super::queue::{
     LeasedPopBatch, MAX_BATCH, OrderedPopBatchInfo, PopAutoRenewConsumerId, PopBatchId,
     PopLeaseChange,
 };
-use super::{PopQueueId, PopSourceTopicKind};
+use super::{PopSourceTopicKind, PopTopicKindAndQueueId};
 
 const VERSION: u8 = 2;
 
@@ -54,7 +54,7 @@ pub enum PopLeaseRecordEntry<'a> {
     Change {
         group: &'a str,
         topic: &'a str,
-        queue: PopQueueId,
+        queue: PopTopicKindAndQueueId,
         change: PopLeaseChange,
     },
     /// All earlier entries of this group are void.
@@ -97,7 +97,13 @@ impl PopLeaseRecordEncoder {
     }
 
     /// Appends [`PopLeaseRecordEntry::Change`].
-    pub fn push(&mut self, group: &str, topic: &str, queue: PopQueueId, change: &PopLeaseChange) {
+    pub fn push(
+        &mut self,
+        group: &str,
+        topic: &str,
+        queue: PopTopicKindAndQueueId,
+        change: &PopLeaseChange,
+    ) {
         let is_same = |(g, t): &(Box<str>, Box<str>)| **g == *group && **t == *topic;
         if self.last_group_topic.as_ref().is_some_and(is_same) {
             self.begin_entry(entry_type::SAME_NAMES);
@@ -224,7 +230,7 @@ pub fn read<'a>(
         each(PopLeaseRecordEntry::Change {
             group,
             topic,
-            queue: PopQueueId { topic_kind, id },
+            queue: PopTopicKindAndQueueId { topic_kind, id },
             change,
         });
     }

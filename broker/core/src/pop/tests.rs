@@ -5,11 +5,11 @@ use super::queue::*;
 use super::record::{MalformedPopLeaseRecord, PopLeaseRecordEncoder, PopLeaseRecordEntry, read};
 use super::*;
 
-const TOPIC: PopQueueId = PopQueueId {
+const TOPIC: PopTopicKindAndQueueId = PopTopicKindAndQueueId {
     topic_kind: PopSourceTopicKind::Topic,
     id: 0,
 };
-const RETRY: PopQueueId = PopQueueId {
+const RETRY: PopTopicKindAndQueueId = PopTopicKindAndQueueId {
     topic_kind: PopSourceTopicKind::Retry,
     id: 0,
 };
@@ -328,12 +328,12 @@ fn a_million_messages_on_lease_need_little_memory() {
 /// What the log has.
 enum SimLogRecord {
     /// A message and its queue.
-    Message(PopQueueId, u32),
+    Message(PopTopicKindAndQueueId, u32),
     Leases(Vec<u8>),
 }
 
 /// A stored message: its queue and its offset there.
-type MessagePosition = (PopQueueId, i64);
+type MessagePosition = (PopTopicKindAndQueueId, i64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ModelLeaseState {
@@ -356,9 +356,9 @@ struct LeaseSimulation {
     log: Vec<SimLogRecord>,
     /// Everything before this position survives a crash.
     safe: usize,
-    queues: BTreeMap<PopQueueId, QueuePopLeases>,
+    queues: BTreeMap<PopTopicKindAndQueueId, QueuePopLeases>,
     /// The committed offsets in the file.
-    saved: BTreeMap<PopQueueId, i64>,
+    saved: BTreeMap<PopTopicKindAndQueueId, i64>,
     /// Position in the log from which the leases are read.
     begin: usize,
     simple: BTreeMap<MessagePosition, ModelLeaseState>,
@@ -390,7 +390,7 @@ impl LeaseSimulation {
         self.random.usize(..limit)
     }
 
-    fn content(&self, queue: PopQueueId) -> Vec<u32> {
+    fn content(&self, queue: PopTopicKindAndQueueId) -> Vec<u32> {
         let of_queue = |item: &SimLogRecord| match item {
             SimLogRecord::Message(id, message) if *id == queue => Some(*message),
             _ => None,
@@ -398,14 +398,14 @@ impl LeaseSimulation {
         self.log.iter().filter_map(of_queue).collect()
     }
 
-    fn put(&mut self, queue: PopQueueId, message: u32) {
+    fn put(&mut self, queue: PopTopicKindAndQueueId, message: u32) {
         let offset = self.content(queue).len() as i64;
         self.log.push(SimLogRecord::Message(queue, message));
         self.simple.insert((queue, offset), ModelLeaseState::Free);
     }
 
     /// Stores the changes and carries them out.
-    fn change(&mut self, queue: PopQueueId, changes: &[PopLeaseChange]) {
+    fn change(&mut self, queue: PopTopicKindAndQueueId, changes: &[PopLeaseChange]) {
         let mut writer = PopLeaseRecordEncoder::default();
         for change in changes {
             writer.push("G", "T", queue, change);

@@ -39,7 +39,7 @@ use self::interrupted::DelayedDeliveryIntentRecord;
 use self::metadata::ReplayedAclUserTable;
 pub use self::metadata::StateLogMetadataManagers;
 use self::record::StateLogRecordKind;
-pub use self::record::{DelayedDeliveryProgress, StateLogRecordError};
+pub use self::record::{DelayLevelAndTimerProgress, StateLogRecordError};
 pub use self::user_cipher::AclUserRecordCipher;
 use crate::client::rebalance_lock::RebalanceLockManager;
 use crate::lite::LiteSubscriptionTable;
@@ -54,7 +54,7 @@ const NO_LEASE: u64 = u64::MAX;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Receives the progress of delayed messages that was read from the log.
-pub type DelayProgressReplayCallback = Box<dyn Fn(&DelayedDeliveryProgress) + Send + Sync>;
+pub type DelayProgressReplayCallback = Box<dyn Fn(&DelayLevelAndTimerProgress) + Send + Sync>;
 
 /// See the description of this module. Its functions may block, unless they say otherwise.
 pub struct StateLog {
@@ -110,9 +110,9 @@ struct StateLogInner {
     bytes_since_snapshot: u64,
     /// The tables have a change that only a snapshot can bring into the log.
     needs_snapshot: bool,
-    delay_progress: DelayedDeliveryProgress,
+    delay_progress: DelayLevelAndTimerProgress,
     /// The part of `delay_progress` that is in the log.
-    logged_delay_progress: DelayedDeliveryProgress,
+    logged_delay_progress: DelayLevelAndTimerProgress,
     /// The last applied record, if it begins a batch of due messages.
     unfinished_delivery_intent: Option<DelayedDeliveryIntentRecord>,
     /// Empty on the writer.
@@ -295,7 +295,7 @@ impl StateLog {
     /// Applies the rest of the log and makes this broker the writer. In between, `prepare` corrects
     /// the tables and returns the progress with which delivery continues. If a read fails, so does
     /// the store.
-    pub fn begin_writing(&self, prepare: impl FnOnce() -> DelayedDeliveryProgress) {
+    pub fn begin_writing(&self, prepare: impl FnOnce() -> DelayLevelAndTimerProgress) {
         let mut inner = self.inner.lock();
         // A detached state has passed over changes that may be newer.
         self.must_reload
@@ -325,8 +325,8 @@ impl StateLog {
         }
         let open_delivery = inner.unfinished_delivery_intent.take();
         if inner.snapshot_phy_range.is_none() {
-            inner.delay_progress = DelayedDeliveryProgress::default();
-            inner.logged_delay_progress = DelayedDeliveryProgress::default();
+            inner.delay_progress = DelayLevelAndTimerProgress::default();
+            inner.logged_delay_progress = DelayLevelAndTimerProgress::default();
             self.delivered_delayed_phy_offsets.write().clear();
         } else if let Some(intent) = open_delivery {
             match intent.delivered(&self.store) {

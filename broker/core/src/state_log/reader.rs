@@ -9,7 +9,7 @@ use store::StoreError;
 use super::metadata::ReplayedAclUserTable;
 use super::record::{self, MergedStateLogChanges, StateLogRecordKind, StateLogRow};
 use super::{
-    DelayedDeliveryProgress, FLUSH_TIMEOUT, StateLog, StateLogConsumeQueueEntry, StateLogInner,
+    DelayLevelAndTimerProgress, FLUSH_TIMEOUT, StateLog, StateLogConsumeQueueEntry, StateLogInner,
     StateLogRecordError,
 };
 use crate::metadata::topic::STATE_TOPIC;
@@ -268,7 +268,7 @@ impl StateLog {
         inner.snapshot_bytes = total_size(&parts);
         inner.bytes_since_snapshot = total_size(&changes);
         inner.needs_snapshot = false;
-        inner.delay_progress = DelayedDeliveryProgress::default();
+        inner.delay_progress = DelayLevelAndTimerProgress::default();
         inner.unfinished_delivery_intent = update.unfinished_delivery_intent;
         *self.delivered_delayed_phy_offsets.write() =
             update.delivered_delayed_phy_offsets.into_iter().collect();
@@ -333,13 +333,13 @@ impl StateLog {
         if let Some(locks) = self.locks.get() {
             locks.apply(update.locks, false, self.clock.monotonic());
         }
-        if update.progress != DelayedDeliveryProgress::default() {
+        if update.progress != DelayLevelAndTimerProgress::default() {
             self.apply_progress(inner, &update.progress);
         }
         Ok(())
     }
 
-    fn apply_progress(&self, inner: &mut StateLogInner, progress: &DelayedDeliveryProgress) {
+    fn apply_progress(&self, inner: &mut StateLogInner, progress: &DelayLevelAndTimerProgress) {
         inner.delay_progress.merge(progress);
         inner.logged_delay_progress = inner.delay_progress.clone();
         if let Some(listener) = self.delay_progress_listener.get() {

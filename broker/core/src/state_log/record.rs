@@ -259,14 +259,14 @@ pub(super) fn decode(body: &[u8]) -> Result<Vec<StateLogRow>, StateLogRecordErro
 
 /// How far delayed messages are delivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DelayedDeliveryProgress {
+pub struct DelayLevelAndTimerProgress {
     /// The next queue offset to deliver, by delay level.
     pub offset_by_level: BTreeMap<i32, i64>,
     /// `None` if there is nothing to say about timer messages.
     pub timers: Option<TimerDeliveryProgress>,
 }
 
-impl DelayedDeliveryProgress {
+impl DelayLevelAndTimerProgress {
     pub fn of_levels(levels: impl IntoIterator<Item = (i32, i64)>) -> Self {
         Self {
             offset_by_level: levels.into_iter().collect(),
@@ -322,7 +322,7 @@ pub(super) struct MergedStateLogChanges {
     pub(super) locks: Vec<QueueLockStateLogRow>,
     /// Changes of subscriptions to lite topics, in their order.
     pub(super) lite_subscriptions: Vec<LiteSubscriptionStateLogRow>,
-    pub(super) progress: DelayedDeliveryProgress,
+    pub(super) progress: DelayLevelAndTimerProgress,
     /// The last row, if it begins a batch of due messages.
     pub(super) unfinished_delivery_intent: Option<DelayedDeliveryIntentRecord>,
     /// See [`StateLogRow::Delivered`].

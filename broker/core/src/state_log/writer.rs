@@ -13,7 +13,7 @@ use store::{
 
 use super::record::{self, ITEMS_PER_ROW, StateLogRecordEncoder, StateLogRecordKind, StateLogRow};
 use super::{
-    DelayedDeliveryProgress, FLUSH_TIMEOUT, StateLog, StateLogInner, StateLogMetadataManagers,
+    DelayLevelAndTimerProgress, FLUSH_TIMEOUT, StateLog, StateLogInner, StateLogMetadataManagers,
 };
 use crate::metadata::topic::STATE_TOPIC;
 
@@ -128,7 +128,7 @@ impl StateLog {
     }
 
     /// Notes progress that needs no message in the log. The next [`Self::tick`] appends it.
-    pub fn note_progress(&self, progress: &DelayedDeliveryProgress) {
+    pub fn note_progress(&self, progress: &DelayLevelAndTimerProgress) {
         let mut inner = self.inner.lock();
         if self.is_writer() {
             inner.delay_progress.merge(progress);
@@ -147,14 +147,14 @@ impl StateLog {
         priority: AppendPriorityOnFullDisk,
         messages: &[PutMessage<'_>],
         sources: Vec<u64>,
-        progress: &DelayedDeliveryProgress,
+        progress: &DelayLevelAndTimerProgress,
     ) -> Result<AppendResult, PutError> {
         let mut inner = self.inner.lock();
         self.prepare_append(&mut inner)?;
         let encode = |rows: &[StateLogRow]| record::encode(rows, usize::MAX).concat();
         let intent =
             (!self.store.is_raft_log()).then(|| encode(&[StateLogRow::Delivering(sources)]));
-        let body = encode(&progress.rows_since(&DelayedDeliveryProgress::default()));
+        let body = encode(&progress.rows_since(&DelayLevelAndTimerProgress::default()));
         let kind = StateLogRecordKind::Changes;
         let appended = self.append(priority, intent.as_deref(), messages, kind, &body)?;
         let size = |record: &AppendedRecord| u64::from(record.size);
@@ -378,7 +378,7 @@ impl StateLog {
         rows.extend(
             inner
                 .delay_progress
-                .rows_since(&DelayedDeliveryProgress::default()),
+                .rows_since(&DelayLevelAndTimerProgress::default()),
         );
         let modes = self.request_modes.rows();
         rows.extend(modes.into_iter().map(StateLogRow::RequestMode));

@@ -23,7 +23,8 @@ use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal
 use remoting::RemotingClient;
 
 use self::rule::{
-    ActingMasterDecision, ActingMasterDecisionInputs, BrokerAddressesById, MasterAbsenceTracker,
+    ActingMasterDecision, ActingMasterDecisionInputs, GroupMemberAddressesByBrokerId,
+    MasterAbsenceTracker,
 };
 use self::sender::RemoteEscapeSender;
 use crate::master_services::MasterOnlyServices;
@@ -106,12 +107,15 @@ impl SlaveActingMasterService {
     }
 
     /// The members of the group according to all name servers that answer. Each may lack some.
-    fn members(state: &BrokerState, client: &RemotingClient) -> Option<BrokerAddressesById> {
+    fn members(
+        state: &BrokerState,
+        client: &RemotingClient,
+    ) -> Option<GroupMemberAddressesByBrokerId> {
         let config = state.node.config();
         let admin = AdminClient::new(client.clone(), config.namesrv_addr.clone())
             .with_timeout(NAMESRV_TIMEOUT);
         state.pools.admin_requests.wait(async {
-            let mut found: Option<BrokerAddressesById> = None;
+            let mut found: Option<GroupMemberAddressesByBrokerId> = None;
             for name_server in admin.name_server_addresses().await.ok()? {
                 // Name servers of 4.x do not know the request for the members of one group (901).
                 let cluster = admin.cluster_info_of(&name_server.to_string()).await;
@@ -125,7 +129,11 @@ impl SlaveActingMasterService {
         })
     }
 
-    fn begin(&self, view: &ActingMasterDecisionInputs, mut members: BrokerAddressesById) {
+    fn begin(
+        &self,
+        view: &ActingMasterDecisionInputs,
+        mut members: GroupMemberAddressesByBrokerId,
+    ) {
         members.remove(&view.broker_id);
         let others: Vec<String> = members.into_values().collect();
         // Another slave may have acted until now.

@@ -8,7 +8,7 @@ use std::time::Duration;
 const MASTER_RETURN_GRACE: Duration = Duration::from_secs(30);
 
 /// The registered members of the group: address by broker id.
-pub(super) type BrokerAddressesById = BTreeMap<i64, String>;
+pub(super) type GroupMemberAddressesByBrokerId = BTreeMap<i64, String>;
 
 /// What a slave knows at a moment. Times are those of the monotonic clock.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub(super) struct ActingMasterDecisionInputs {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ActingMasterDecision {
     /// Begin to act for the master. Contains the members of the group.
-    Begin(BrokerAddressesById),
+    Begin(GroupMemberAddressesByBrokerId),
     /// Stop acting.
     End,
     /// Change nothing.
@@ -49,7 +49,7 @@ impl MasterAbsenceTracker {
     pub(super) fn step(
         &mut self,
         view: &ActingMasterDecisionInputs,
-        members: impl FnOnce() -> Option<BrokerAddressesById>,
+        members: impl FnOnce() -> Option<GroupMemberAddressesByBrokerId>,
     ) -> ActingMasterDecision {
         let returns = view
             .master_returned_at

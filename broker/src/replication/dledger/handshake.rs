@@ -97,7 +97,7 @@ pub(super) enum RaftPeerHandshakeError {
     #[error("{address} has the same id as this member")]
     DuplicateId { address: String },
     #[error(transparent)]
-    SegmentSize(SegmentSizeMismatch),
+    SegmentSize(RaftPeerSegmentSizeMismatch),
 }
 
 /// Another member has log files of another size.
@@ -106,7 +106,7 @@ pub(super) enum RaftPeerHandshakeError {
     "{} has mappedFileSizeCommitLog={peer_segment_bytes} and this member {own_segment_bytes}: their logs cannot be equal",
     broker_core::node::settings::name_of(*.peer_id)
 )]
-pub struct SegmentSizeMismatch {
+pub struct RaftPeerSegmentSizeMismatch {
     pub(super) peer_id: u64,
     pub(super) peer_segment_bytes: u64,
     pub(super) own_segment_bytes: u64,

@@ -7,7 +7,7 @@ use broker_core::node::settings::name_of;
 use broker_raft::entry::MAX_MEMBERS;
 use runtime::sync::Mutex;
 
-use super::transport::{RaftHandshakeMemberInfo, SegmentSizeMismatch};
+use super::transport::{RaftHandshakeMemberInfo, RaftPeerSegmentSizeMismatch};
 
 /// Limit of remembered greetings: any program that reaches the port can connect with any id.
 const MAX_IDENTITIES: usize = 4 * MAX_MEMBERS;
@@ -30,7 +30,7 @@ impl RaftPeerIdentities {
     pub(super) fn record_handshake(
         &self,
         caller: &RaftHandshakeMemberInfo,
-    ) -> Result<(), SegmentSizeMismatch> {
+    ) -> Result<(), RaftPeerSegmentSizeMismatch> {
         let before = {
             let mut announced = self.announced_by_peer_id.lock();
             let before = announced.insert(caller.id, caller.clone());
@@ -56,8 +56,8 @@ impl RaftPeerIdentities {
         Ok(())
     }
 
-    fn disagrees(&self, other: &RaftHandshakeMemberInfo) -> Option<SegmentSizeMismatch> {
-        (other.segment_size != self.own.segment_size).then_some(SegmentSizeMismatch {
+    fn disagrees(&self, other: &RaftHandshakeMemberInfo) -> Option<RaftPeerSegmentSizeMismatch> {
+        (other.segment_size != self.own.segment_size).then_some(RaftPeerSegmentSizeMismatch {
             peer_id: other.id,
             peer_segment_bytes: other.segment_size,
             own_segment_bytes: self.own.segment_size,
@@ -65,7 +65,7 @@ impl RaftPeerIdentities {
     }
 
     /// Why the connection of some member is refused, if there is one.
-    pub(super) fn config_mismatch(&self) -> Option<SegmentSizeMismatch> {
+    pub(super) fn config_mismatch(&self) -> Option<RaftPeerSegmentSizeMismatch> {
         let announced = self.announced_by_peer_id.lock();
         announced.values().find_map(|other| self.disagrees(other))
     }

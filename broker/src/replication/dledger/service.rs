@@ -37,8 +37,8 @@ use super::health::RaftDriverWatchdog;
 use super::log::{PersistedRaftState, RaftCommitLog, RaftEntryIndexAssigner, RaftStateFile};
 use super::peers::RaftPeerIdentities;
 use super::transport::{
-    InboundRaftMessage, RaftHandshakeMemberInfo, RaftPeerTransport, RaftTransportEventHandler,
-    SegmentSizeMismatch,
+    InboundRaftMessage, RaftHandshakeMemberInfo, RaftPeerSegmentSizeMismatch, RaftPeerTransport,
+    RaftTransportEventHandler,
 };
 use crate::replication::log_health::{CommitLogHealthMonitor, CommitLogHealthSample};
 
@@ -134,12 +134,12 @@ impl RaftDriverInbox {
     }
 }
 
-struct RaftMessageReceiver {
+struct RaftTransportEventForwarder {
     inbox: Arc<RaftDriverInbox>,
     peers: Arc<RaftPeerIdentities>,
 }
 
-impl RaftTransportEventHandler for RaftMessageReceiver {
+impl RaftTransportEventHandler for RaftTransportEventForwarder {
     fn on_message(&self, delivery: InboundRaftMessage) {
         self.inbox.push(RaftDriverEvent::Message(delivery));
     }
@@ -152,7 +152,10 @@ impl RaftTransportEventHandler for RaftMessageReceiver {
         self.inbox.push(RaftDriverEvent::TransportFailed);
     }
 
-    fn on_handshake(&self, caller: &RaftHandshakeMemberInfo) -> Result<(), SegmentSizeMismatch> {
+    fn on_handshake(
+        &self,
+        caller: &RaftHandshakeMemberInfo,
+    ) -> Result<(), RaftPeerSegmentSizeMismatch> {
         self.peers.record_handshake(caller)?;
         // The greeting may contain the leader's main address, which the group's thread may be
         // waiting for.
@@ -190,7 +193,7 @@ pub enum DLedgerNotReadyReason {
     )]
     NoLeader {
         voters: usize,
-        mismatch: Option<SegmentSizeMismatch>,
+        mismatch: Option<RaftPeerSegmentSizeMismatch>,
     },
     #[error("this member was removed from its group")]
     Removed,
@@ -310,7 +313,7 @@ impl DLedgerHandle {
         let transport = RaftPeerTransport::start(
             identity,
             prepared.listener,
-            Arc::new(RaftMessageReceiver {
+            Arc::new(RaftTransportEventForwarder {
                 inbox: Arc::clone(&inbox),
                 peers: Arc::clone(&peers),
             }),

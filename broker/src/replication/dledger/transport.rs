@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::handshake::{self, RaftChannelKind, RaftPeerHandshakeError};
-pub use super::handshake::{RaftHandshakeMemberInfo, SegmentSizeMismatch};
+pub use super::handshake::{RaftHandshakeMemberInfo, RaftPeerSegmentSizeMismatch};
 
 /// Limit for opening a connection; then it is tried again.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -80,7 +80,10 @@ pub trait RaftTransportEventHandler: Send + Sync + 'static {
     /// A connection to or from a member was lost, and there is no newer one.
     fn on_peer_lost(&self, id: u64);
     /// A member sent its greeting. An error says why its connection is refused.
-    fn on_handshake(&self, caller: &RaftHandshakeMemberInfo) -> Result<(), SegmentSizeMismatch>;
+    fn on_handshake(
+        &self,
+        caller: &RaftHandshakeMemberInfo,
+    ) -> Result<(), RaftPeerSegmentSizeMismatch>;
     /// A task of the transport panicked. From now on members may be unreachable.
     fn on_failure(&self);
 }
@@ -150,7 +153,7 @@ impl RaftPeerOutbox {
     }
 }
 
-struct OutboundRaftPeerChannels {
+struct OutboundChannelsToRaftPeer {
     address: String,
     outboxes: [Arc<RaftPeerOutbox>; RaftChannelKind::ALL.len()],
     stop: CancellationToken,
@@ -163,7 +166,7 @@ pub struct RaftPeerTransport {
     resolver: HostResolver,
     tls: Arc<TlsContext>,
     handler: Arc<dyn RaftTransportEventHandler>,
-    peers: Mutex<BTreeMap<u64, OutboundRaftPeerChannels>>,
+    peers: Mutex<BTreeMap<u64, OutboundChannelsToRaftPeer>>,
     inbound: Arc<Mutex<InboundRaftConnections>>,
     stop: CancellationToken,
     thread: Mutex<Option<runtime::thread::JoinHandle>>,
@@ -253,7 +256,7 @@ impl RaftPeerTransport {
             });
             peers.insert(
                 id,
-                OutboundRaftPeerChannels {
+                OutboundChannelsToRaftPeer {
                     address: address.clone(),
                     outboxes,
                     stop,
@@ -798,10 +801,10 @@ mod tests {
         fn on_handshake(
             &self,
             caller: &RaftHandshakeMemberInfo,
-        ) -> Result<(), SegmentSizeMismatch> {
+        ) -> Result<(), RaftPeerSegmentSizeMismatch> {
             assert_ne!(caller.id, UNBEARABLE, "a panic that the test wants");
             if self.refused == Some(caller.id) {
-                return Err(SegmentSizeMismatch {
+                return Err(RaftPeerSegmentSizeMismatch {
                     peer_id: caller.id,
                     peer_segment_bytes: 1,
                     own_segment_bytes: 2,

@@ -104,7 +104,7 @@ pub(super) fn write_marker(config: &BrokerConfig, store: &MessageStore) {
 
 /// Result of one round of requests.
 #[derive(Debug, Default)]
-struct SlaveLogProbeResults {
+struct MasterCatchUpSlavePollResults {
     name_server_answered: bool,
     registered_slaves: usize,
     responding_slaves: usize,
@@ -123,7 +123,12 @@ struct SlaveLogProbeResults {
 
 /// Whether the master may serve after this round. `lost`: acknowledged messages may be missing;
 /// `may_be_new`: the store is empty, and no slave is expected.
-fn may_serve(round: &SlaveLogProbeResults, lost: bool, may_be_new: bool, sync: bool) -> bool {
+fn may_serve(
+    round: &MasterCatchUpSlavePollResults,
+    lost: bool,
+    may_be_new: bool,
+    sync: bool,
+) -> bool {
     if round.responding_slaves > 0 {
         return true;
     }
@@ -180,7 +185,7 @@ pub(super) async fn become_master(node: &HaContext, is_sync: bool, lost: bool) {
     };
     let mut begun = Instant::now();
     let mut has_logged = false;
-    let SlaveLogProbeResults {
+    let MasterCatchUpSlavePollResults {
         rocketcluster_slaves,
         apache_slaves,
         diverged_slaves,
@@ -328,8 +333,8 @@ pub(super) async fn registered_slaves(
 }
 
 /// One round: asks the name servers for the slaves, and the slaves for the ends of their logs.
-async fn poll_slaves(node: &HaContext) -> SlaveLogProbeResults {
-    let mut round = SlaveLogProbeResults::default();
+async fn poll_slaves(node: &HaContext) -> MasterCatchUpSlavePollResults {
+    let mut round = MasterCatchUpSlavePollResults::default();
     let Some(slaves) = registered_slaves(&node.broker, node.namesrv_client.clone()).await else {
         return round;
     };
@@ -464,13 +469,14 @@ mod tests {
 
     #[test]
     fn who_may_serve_after_a_round() {
-        let round =
-            |name_server_answered, registered_slaves, responding_slaves| SlaveLogProbeResults {
+        let round = |name_server_answered, registered_slaves, responding_slaves| {
+            MasterCatchUpSlavePollResults {
                 name_server_answered,
                 registered_slaves,
                 responding_slaves,
-                ..SlaveLogProbeResults::default()
-            };
+                ..MasterCatchUpSlavePollResults::default()
+            }
+        };
         for (round, lost, empty, sync, settled) in [
             (round(true, 0, 0), false, false, true, true),
             (round(true, 0, 0), true, false, true, false),

@@ -216,7 +216,7 @@ async fn has_diverged(
     }
     let (remote, local) = (info.segment_size, store.segment_size());
     if remote != local {
-        return Err(ReplicationError::SegmentSizeMismatch {
+        return Err(ReplicationError::RaftPeerSegmentSizeMismatch {
             address: address.to_owned(),
             remote,
             local,

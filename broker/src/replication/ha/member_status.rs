@@ -2,7 +2,7 @@
 
 use broker_core::BrokerState;
 use broker_core::node::role::ReplicaRole;
-use protocol::controller::{ReplicaFailoverStatus, ReportedReplicaRole};
+use protocol::controller::{ReplicaActivityInEpoch, ReplicaFailoverStatus};
 use remoting::metrics::MetricsPage;
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatu
     let has_controller = controller_error.is_none();
     let is_settled = match role {
         ReplicaRole::Master => true,
-        ReplicaRole::Slave => report.activity == ReportedReplicaRole::Following,
+        ReplicaRole::Slave => report.activity == ReplicaActivityInEpoch::Following,
         ReplicaRole::Undecided => false,
     };
     let problem = (!is_settled).then(|| {
@@ -26,7 +26,7 @@ pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatu
             .disconnect_reason
             .map(|why| format!("not following the master: {why}"));
         (controller_error.or_else(|| member.problem().map(str::to_owned)))
-            .or(of_link.filter(|_| report.activity != ReportedReplicaRole::Leading))
+            .or(of_link.filter(|_| report.activity != ReplicaActivityInEpoch::Leading))
             .unwrap_or_else(|| "the group is changing its master".to_owned())
     });
     Some(ReplicaFailoverStatus {

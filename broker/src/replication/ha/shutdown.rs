@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use protocol::controller::ReportedReplicaRole;
+use protocol::controller::ReplicaActivityInEpoch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::HaService;
@@ -33,14 +33,14 @@ impl HaService {
             loop {
                 let activity = failover.member().last_report().activity;
                 let must_stay = match activity {
-                    ReportedReplicaRole::Leading => {
+                    ReplicaActivityInEpoch::Leading => {
                         led_at = Instant::now();
                         !catch_up.check().await
                             || failover.could_lose(end)
                             || failover.expects_successor()
                     }
                     // The slaves have everything. It stays to forward requests to the next master.
-                    ReportedReplicaRole::Resigned => led_at.elapsed() < election_limit,
+                    ReplicaActivityInEpoch::Resigned => led_at.elapsed() < election_limit,
                     _ => false,
                 };
                 if !must_stay {

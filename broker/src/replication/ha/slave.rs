@@ -357,7 +357,7 @@ pub(super) fn check_segment_size(
     if remote == local {
         return Ok(());
     }
-    Err(ReplicationError::SegmentSizeMismatch {
+    Err(ReplicationError::RaftPeerSegmentSizeMismatch {
         address: address.to_owned(),
         remote,
         local,

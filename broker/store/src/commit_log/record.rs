@@ -77,7 +77,7 @@ pub(crate) fn store_time_at(sys_flag: i32) -> usize {
 
 /// What is at a position of the log.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum CommitLogRecordPeekResult {
+pub(crate) enum CommitLogRecordKindAndSize {
     Record {
         size: usize,
     },
@@ -97,19 +97,19 @@ pub(crate) fn blank(rest: u64) -> [u8; END_FILE_MIN_BLANK as usize] {
 }
 
 /// Identifies what starts here by the first 8 bytes.
-pub(crate) fn peek(bytes: &[u8]) -> CommitLogRecordPeekResult {
+pub(crate) fn peek(bytes: &[u8]) -> CommitLogRecordKindAndSize {
     let (Some(size), Some(magic)) = (i32_at(bytes, 0), i32_at(bytes, 4)) else {
-        return CommitLogRecordPeekResult::Nothing;
+        return CommitLogRecordKindAndSize::Nothing;
     };
     let Ok(size) = usize::try_from(size) else {
-        return CommitLogRecordPeekResult::Nothing;
+        return CommitLogRecordKindAndSize::Nothing;
     };
     match magic {
-        MAGIC_V1 | MAGIC_V2 if size >= MIN_RECORD => CommitLogRecordPeekResult::Record { size },
+        MAGIC_V1 | MAGIC_V2 if size >= MIN_RECORD => CommitLogRecordKindAndSize::Record { size },
         BLANK_MAGIC if size >= END_FILE_MIN_BLANK as usize => {
-            CommitLogRecordPeekResult::Blank { size }
+            CommitLogRecordKindAndSize::Blank { size }
         }
-        _ => CommitLogRecordPeekResult::Nothing,
+        _ => CommitLogRecordKindAndSize::Nothing,
     }
 }
 
@@ -163,7 +163,7 @@ impl CommitLogRecordLayout {
 /// [`Record::parse`] with its CRC check, but is faster.
 pub(crate) fn is_valid(bytes: &[u8], position: u64) -> bool {
     let is_text = |bytes: &[u8]| bytes.is_ascii() || std::str::from_utf8(bytes).is_ok();
-    peek(bytes) == CommitLogRecordPeekResult::Record { size: bytes.len() }
+    peek(bytes) == CommitLogRecordKindAndSize::Record { size: bytes.len() }
         && i64_at(bytes, PHY_OFFSET_AT) == i64::try_from(position).ok()
         && CommitLogRecordLayout::of(bytes).is_some_and(|layout| {
             bytes.get(layout.topic.clone()).is_some_and(is_text) && layout.is_body_valid(bytes)
@@ -193,7 +193,7 @@ impl<'a> StoredRecord<'a> {
     /// Parses a record. Returns `None` if the magic or a length is wrong, or the body's CRC if
     /// `check_crc` is set. `bytes` may be longer than the record.
     pub(crate) fn parse(bytes: &'a [u8], check_crc: bool) -> Option<Self> {
-        let CommitLogRecordPeekResult::Record { size } = peek(bytes) else {
+        let CommitLogRecordKindAndSize::Record { size } = peek(bytes) else {
             return None;
         };
         let bytes = bytes.get(..size)?;
@@ -282,7 +282,7 @@ pub(crate) fn is_property(entry: &[u8], name: &str) -> bool {
 
 /// Reads the store timestamp from the start of a record.
 pub(crate) fn store_timestamp(head: &[u8]) -> Option<i64> {
-    let CommitLogRecordPeekResult::Record { .. } = peek(head) else {
+    let CommitLogRecordKindAndSize::Record { .. } = peek(head) else {
         return None;
     };
     i64_at(head, store_time_at(i32_at(head, SYS_FLAG_AT)?))

@@ -2,7 +2,7 @@
 
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, begins_frame, frame_at};
 use crate::commit_log::record;
-use crate::commit_log::record::{CommitLogRecordPeekResult, END_FILE_MIN_BLANK, StoredRecord};
+use crate::commit_log::record::{CommitLogRecordKindAndSize, END_FILE_MIN_BLANK, StoredRecord};
 use crate::commit_log::segment::CommitLogSegments;
 use crate::error::StoreError;
 
@@ -56,8 +56,8 @@ pub(crate) fn scan(
             continue;
         }
         match record::peek(head) {
-            CommitLogRecordPeekResult::Blank { size } if size == rest => position += rest as u64,
-            CommitLogRecordPeekResult::Record { size } if size <= rest => {
+            CommitLogRecordKindAndSize::Blank { size } if size == rest => position += rest as u64,
+            CommitLogRecordKindAndSize::Record { size } if size <= rest => {
                 let bytes = window.get(position, size)?;
                 let record = bytes.and_then(|bytes| StoredRecord::parse(bytes, true));
                 let record = record.filter(|r| r.phy_offset == position);
@@ -117,7 +117,7 @@ fn next_after_corruption(
         let heads = buffer[..n].windows(END_FILE_MIN_BLANK as usize);
         for (i, head) in heads.enumerate() {
             let at = from + i as u64;
-            if record::peek(head) != CommitLogRecordPeekResult::Nothing
+            if record::peek(head) != CommitLogRecordKindAndSize::Nothing
                 && is_valid_scan_start(log, at)?
             {
                 tracing::error!(path = %segment.path.display(), from = position, to = at, "a part of the commit log is damaged, skipping its messages");
@@ -197,10 +197,10 @@ pub(crate) fn is_valid_scan_start(
         return Ok(frame.verify(&buffer[..n]));
     }
     match record::peek(&buffer[..n]) {
-        CommitLogRecordPeekResult::Blank { size } if size as u64 == rest => {
+        CommitLogRecordKindAndSize::Blank { size } if size as u64 == rest => {
             is_valid_scan_start(log, segment.end())
         }
-        CommitLogRecordPeekResult::Record { size } if size as u64 <= rest => {
+        CommitLogRecordKindAndSize::Record { size } if size as u64 <= rest => {
             buffer.resize(size, 0);
             let n = log.read(position, &mut buffer).map_err(io)?;
             Ok(n == size

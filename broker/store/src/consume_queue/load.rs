@@ -385,7 +385,7 @@ impl ConsumeQueueStore {
         let n = self.log.read(unit.phy_offset as u64, &mut head)?;
         Ok(n == head.len()
             && record::peek(&head)
-                == (CommitLogRecordPeekResult::Record {
+                == (CommitLogRecordKindAndSize::Record {
                     size: unit.size as usize,
                 })
             && record::i32_at(&head, 12) == Some(queue.queue_id)

@@ -1,9 +1,10 @@
 //! Finds the records that a compacted topic must keep although their part of the log will be
 //! deleted: those that are still the newest of their key.
 //!
-//! The caller appends them again ([`MessageStore::append_copies`]). While a [`TopicCompactionScan`]
-//! exists, each append to its queue marks the keys that it replaces, under the same lock that gives
-//! records their order. So a copy never comes after a newer record of its key.
+//! The caller appends them again ([`MessageStore::append_copies`]). While a
+//! [`QueueRangeCompactionScan`] exists, each append to its queue marks the keys that it replaces,
+//! under the same lock that gives records their order. So a copy never comes after a newer record
+//! of its key.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -106,7 +107,7 @@ pub(crate) struct QueueUnderCompaction {
 
 /// The newest record of each key in one part of a queue, without those that have a newer one behind
 /// that part.
-pub struct TopicCompactionScan<'a> {
+pub struct QueueRangeCompactionScan<'a> {
     store: &'a MessageStore,
     queue: &'a Arc<ConsumeQueue>,
     /// Where the next part begins, if this one is not the last.
@@ -118,8 +119,8 @@ pub struct TopicCompactionScan<'a> {
 impl MessageStore {
     /// Lists the newest record of each key that begins below `below`, from the queue offset `from`
     /// on. If there are too many keys, the list covers only a part
-    /// ([`TopicCompactionScan::next_part_offset`]). Only one list can exist at a time. Reads the
-    /// log, and returns an error if `stopped` is set meanwhile.
+    /// ([`QueueRangeCompactionScan::next_part_offset`]). Only one list can exist at a time. Reads
+    /// the log, and returns an error if `stopped` is set meanwhile.
     ///
     /// # Errors
     ///
@@ -130,7 +131,7 @@ impl MessageStore {
         from: i64,
         below: u64,
         stopped: &AtomicBool,
-    ) -> Result<TopicCompactionScan<'a>, StoreError> {
+    ) -> Result<QueueRangeCompactionScan<'a>, StoreError> {
         self.newest_of(queue, (from, below), MAX_KEYS, stopped)
     }
 
@@ -140,7 +141,7 @@ impl MessageStore {
         (from, below): (i64, u64),
         limit: usize,
         stopped: &AtomicBool,
-    ) -> Result<TopicCompactionScan<'a>, StoreError> {
+    ) -> Result<QueueRangeCompactionScan<'a>, StoreError> {
         let mut newest = CompactionOffsetMap::default();
         let mut next_part_offset = None;
         let next_offset = self.read_keys(queue, from, stopped, |offset, unit, entry| {
@@ -172,7 +173,7 @@ impl MessageStore {
             newest_record_by_key: newest,
         });
         queue.watch(true);
-        Ok(TopicCompactionScan {
+        Ok(QueueRangeCompactionScan {
             store: self,
             queue,
             next_part_start_queue_offset: next_part_offset,
@@ -297,7 +298,7 @@ impl MessageStore {
     }
 }
 
-impl TopicCompactionScan<'_> {
+impl QueueRangeCompactionScan<'_> {
     /// The offset with which the next list of this queue begins; `None` if this one is the last.
     pub fn next_part_offset(&self) -> Option<i64> {
         self.next_part_start_queue_offset
@@ -373,7 +374,7 @@ impl TopicCompactionScan<'_> {
     }
 }
 
-impl Drop for TopicCompactionScan<'_> {
+impl Drop for QueueRangeCompactionScan<'_> {
     fn drop(&mut self) {
         self.queue.watch(false);
         *self.store.queue_under_compaction.lock() = None;

@@ -28,7 +28,7 @@ use crate::recovery::{self, StoreRecoveryResult, format_check};
 const JOURNAL_FILES_PER_SEGMENT: u64 = 4;
 
 /// The files of a store after recovery, before any thread uses them.
-pub(super) struct RecoveredStore {
+pub(super) struct RecoveredStoreComponents {
     pub(super) store_dir_lock: StoreDirLock,
     pub(super) log: Arc<CommitLogSegments>,
     pub(super) raft_frame_index: Option<RaftFramePositionIndex>,
@@ -43,7 +43,7 @@ pub(super) struct RecoveredStore {
     pub(super) previous_run_end_phy_offset: u64,
 }
 
-impl RecoveredStore {
+impl RecoveredStoreComponents {
     pub(super) fn open(
         config: &StoreConfig,
         clock: &Arc<dyn Clock>,

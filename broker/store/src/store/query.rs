@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::commit_log::record;
-use crate::commit_log::record::{CommitLogRecordPeekResult, END_FILE_MIN_BLANK, StoredRecord};
+use crate::commit_log::record::{CommitLogRecordKindAndSize, END_FILE_MIN_BLANK, StoredRecord};
 use crate::consume_queue::{ConsumeQueue, CqUnit, partition};
 use crate::error::{ReadError, StoreError};
 use crate::store::{BoundaryType, MessageStore, QueryMessageResult};
@@ -162,7 +162,7 @@ impl MessageStore {
         if !read(END_FILE_MIN_BLANK as usize, &mut bytes)? {
             return Ok(None);
         }
-        let CommitLogRecordPeekResult::Record { size } = record::peek(&bytes) else {
+        let CommitLogRecordKindAndSize::Record { size } = record::peek(&bytes) else {
             return Ok(None);
         };
         let rest = self.log.segment_size() - phy_offset % self.log.segment_size();
@@ -201,7 +201,7 @@ impl MessageStore {
             is_read.then_some(bytes)
         };
         let head = read(phy_offset.checked_add(END_FILE_MIN_BLANK)?)?;
-        let CommitLogRecordPeekResult::Record { size } = record::peek(&head) else {
+        let CommitLogRecordKindAndSize::Record { size } = record::peek(&head) else {
             return None;
         };
         let bytes = read(phy_offset.checked_add(size as u64)?)?;

@@ -341,11 +341,11 @@ impl MessageStore {
             }
             let rest = size - at % size;
             match record::peek(&block[(at - block_at) as usize..]) {
-                CommitLogRecordPeekResult::Blank { size } if size as u64 == rest => {
+                CommitLogRecordKindAndSize::Blank { size } if size as u64 == rest => {
                     places.push((at, at + END_FILE_MIN_BLANK));
                     at += rest;
                 }
-                CommitLogRecordPeekResult::Record { size } if size as u64 <= rest => {
+                CommitLogRecordKindAndSize::Record { size } if size as u64 <= rest => {
                     if at + size as u64 > to {
                         break;
                     }

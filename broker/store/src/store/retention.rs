@@ -275,7 +275,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::{RaftLogConfig, StoreConfig, SystemClock};
+    use crate::{RaftLogOpenState, StoreConfig, SystemClock};
 
     #[test]
     fn entry_and_position_at_the_start_of_a_raft_log_belong_together_while_a_file_is_deleted() {
@@ -284,7 +284,7 @@ mod tests {
         config.commit_log_path = Some(dir.path().join("log"));
         config.segment_size = 16 * 1024;
         config.max_message_size = 4 * 1024;
-        config.raft_log = Some(RaftLogConfig::default());
+        config.raft_log = Some(RaftLogOpenState::default());
         let store = MessageStore::open(config, Arc::new(SystemClock)).unwrap();
         while store.written_offset() < 2 * store.segment_size() {
             store.append_entry(1, 1, &[7; 1_000]).unwrap();

@@ -287,14 +287,14 @@ impl MessageStore {
                 continue;
             }
             match record::peek(&bytes) {
-                CommitLogRecordPeekResult::Blank { size } if size as u64 == rest => {
+                CommitLogRecordKindAndSize::Blank { size } if size as u64 == rest => {
                     // The padding may not have arrived completely yet.
                     if position + rest > limit {
                         break;
                     }
                     position += rest;
                 }
-                CommitLogRecordPeekResult::Record { size } if size as u64 <= rest => {
+                CommitLogRecordKindAndSize::Record { size } if size as u64 <= rest => {
                     if position + size as u64 > limit {
                         break;
                     }

@@ -227,7 +227,7 @@ fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can
     let disk = Arc::new(FaultyDisk::default());
     let mut config = small(dir.path());
     config.commit_log_path = Some(dir.path().join("dledger-n0"));
-    config.raft_log = Some(store::RaftLogConfig::default());
+    config.raft_log = Some(store::RaftLogOpenState::default());
     let clock = TestClock::at(1_700_000_000_000);
     let store = MessageStore::open_with_disk(config.clone(), clock, disk.clone()).unwrap();
     let first = store.append_entry(1, 1, b"").unwrap();
@@ -281,7 +281,7 @@ fn a_log_is_given_up_on_a_full_disk() {
     let disk = Arc::new(FaultyDisk::default());
     let mut config = small(dir.path());
     config.commit_log_path = Some(dir.path().join("dledger-n0"));
-    config.raft_log = Some(store::RaftLogConfig::default());
+    config.raft_log = Some(store::RaftLogOpenState::default());
     let clock = TestClock::at(1_700_000_000_000);
     let store = MessageStore::open_with_disk(config.clone(), clock, disk.clone()).unwrap();
     let first = store.append_entry(1, 1, b"").unwrap();

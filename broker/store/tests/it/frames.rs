@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use store::{
-    FRAME_HEADER, MessageStore, PutError, RaftEntryId, RaftFrameHeader, RaftLogConfig, StoreConfig,
+    FRAME_HEADER, MessageStore, PutError, RaftEntryId, RaftFrameHeader, RaftLogOpenState,
+    StoreConfig,
 };
 
 use crate::common::*;
@@ -16,7 +17,7 @@ const OWN: u32 = 1;
 fn framed(root: &Path) -> StoreConfig {
     let mut config = small(root);
     config.commit_log_path = Some(root.join("dledger-n0"));
-    config.raft_log = Some(RaftLogConfig::default());
+    config.raft_log = Some(RaftLogOpenState::default());
     config
 }
 
@@ -555,7 +556,7 @@ fn a_restart_after_a_power_cut_reads_the_tail_alone() {
     assert_eq!(frames(&store), all[..all.len() - 10]);
     assert!(store.stats().recovery_scanned_record_count < 30);
     let mut config = framed(dir.path());
-    config.raft_log = Some(RaftLogConfig {
+    config.raft_log = Some(RaftLogOpenState {
         committed_phy_offset: 0,
     });
     commit_all(&store);

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use store::{Clock, FRAME_HEADER, MessageStore, RaftFrameHeader, RaftLogConfig, StoreConfig};
+use store::{Clock, FRAME_HEADER, MessageStore, RaftFrameHeader, RaftLogOpenState, StoreConfig};
 
 use crate::common::*;
 use crate::model::{cases, seed};
@@ -98,7 +98,7 @@ impl ModelMember {
     fn new(root: &Path) -> Self {
         let mut config = small(root);
         config.commit_log_path = Some(root.join("dledger-n0"));
-        config.raft_log = Some(RaftLogConfig::default());
+        config.raft_log = Some(RaftLogOpenState::default());
         config.file_reserved_hours = u64::MAX;
         config.delete_when = vec![clock().local_hour()];
         config.clean_resource_interval = Duration::from_millis(5);
@@ -135,7 +135,7 @@ impl ModelMember {
     }
 
     fn start(&mut self, committed_phy_offset: u64) {
-        self.config.raft_log = Some(RaftLogConfig {
+        self.config.raft_log = Some(RaftLogOpenState {
             committed_phy_offset,
         });
         let store = try_open(self.config.clone(), clock(), self.disk.clone());

@@ -11,8 +11,8 @@ use std::time::SystemTime;
 
 use runtime::sync::Mutex;
 use store::{
-    Disk, JavaDLedgerPaths, JavaDLedgerStore, MessageStore, RaftLogConfig, RealDisk, StoreConfig,
-    StoreError,
+    Disk, JavaDLedgerPaths, JavaDLedgerStore, MessageStore, RaftLogOpenState, RealDisk,
+    StoreConfig, StoreError,
 };
 
 use crate::common::*;
@@ -55,7 +55,7 @@ impl JavaMember {
     fn config(&self, root: &Path) -> StoreConfig {
         let mut config = config(root);
         config.commit_log_path = Some(root.join(format!("dledger-{}", self.paths.self_id)));
-        config.raft_log = Some(RaftLogConfig {
+        config.raft_log = Some(RaftLogOpenState {
             committed_phy_offset: u64::MAX,
         });
         config

@@ -432,7 +432,7 @@ fn a_member_of_a_group_with_a_gap_in_its_log_is_refused() {
         let mut config = small(dir.path());
         let directory = dir.path().join("dledger-n0");
         config.commit_log_path = Some(directory.clone());
-        config.raft_log = Some(store::RaftLogConfig::default());
+        config.raft_log = Some(store::RaftLogOpenState::default());
         fs::create_dir_all(&directory).unwrap();
         for (nth, length) in [(0, Some(SEGMENT)), (1, second), (2, Some(SEGMENT))] {
             if let Some(length) = length {

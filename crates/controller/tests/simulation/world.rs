@@ -7,12 +7,14 @@ use std::time::Duration;
 use controller::election::{Controller, ControllerAdminError, MasterPromotionOutcome};
 use controller::epochs::MasterEpochHistory;
 use controller::in_sync::SlaveReplicationConnectionId;
-use controller::member::{AssignedReplicaRole, ReplicaFailoverStateMachine, StoredReplicaState};
+use controller::member::{
+    AssignedReplicaRole, ReplicaFailoverStateMachine, ReplicaLocalPersistentState,
+};
 use controller::table::{BrokerGroupStateCompareAndSet, BrokerGroupStateTable};
 use fastrand::Rng;
 use protocol::controller::{
-    ControllerBrokerGroupState, ElectionReason, ReplicaAddresses, ReplicaHeartbeat,
-    ReplicaHeartbeatResponse, ReplicaId, ReportedReplicaRole,
+    ControllerBrokerGroupState, ElectionReason, ReplicaActivityInEpoch, ReplicaAddresses,
+    ReplicaHeartbeat, ReplicaHeartbeatResponse, ReplicaId,
 };
 
 pub(crate) const STEP: Duration = Duration::from_millis(100);
@@ -35,7 +37,7 @@ pub(crate) struct Volume {
     pub(crate) log: Vec<u64>,
     synced: usize,
     epochs: MasterEpochHistory,
-    stored: StoredReplicaState,
+    stored: ReplicaLocalPersistentState,
 }
 
 impl Volume {
@@ -537,7 +539,8 @@ impl World {
         if must_resign {
             process.member.resign(epoch, log.len() as u64);
         }
-        if process.member.last_report().activity == ReportedReplicaRole::Resigned && !is_deposed {
+        if process.member.last_report().activity == ReplicaActivityInEpoch::Resigned && !is_deposed
+        {
             // A planned change also keeps what an asynchronous master has acknowledged.
             let acknowledged = 0..process.acknowledged_end;
             (self.promised).extend(acknowledged.map(|at| (at, log[at as usize])));

@@ -25,7 +25,7 @@ use crate::ext::parse_int;
 
 /// Converts `value` to a `T`.
 pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
-    let blanks = JsonValuesTreatedAsMissing::default();
+    let blanks = IgnoredJsonNodeSet::default();
     let read = T::deserialize(CoercingJsonDeserializer {
         value,
         ignored_values: &blanks,
@@ -47,9 +47,9 @@ pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
 
 /// Values that count as missing, found in the first pass. They are identified by their addresses.
 #[derive(Default)]
-struct JsonValuesTreatedAsMissing(RefCell<HashSet<*const Value>>);
+struct IgnoredJsonNodeSet(RefCell<HashSet<*const Value>>);
 
-impl JsonValuesTreatedAsMissing {
+impl IgnoredJsonNodeSet {
     fn add(&self, value: &Value) {
         self.0.borrow_mut().insert(std::ptr::from_ref(value));
     }
@@ -99,7 +99,7 @@ fn matches_field(written: &str, name: &str) -> bool {
 #[derive(Clone, Copy)]
 struct CoercingJsonDeserializer<'a> {
     value: &'a Value,
-    ignored_values: &'a JsonValuesTreatedAsMissing,
+    ignored_values: &'a IgnoredJsonNodeSet,
 }
 
 impl<'a> CoercingJsonDeserializer<'a> {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use protocol::controller::{
-    ControllerBrokerGroupState, ReplicaFailoverStatus, ReplicaId, ReportedReplicaRole,
+    ControllerBrokerGroupState, ReplicaActivityInEpoch, ReplicaFailoverStatus, ReplicaId,
 };
 
 use super::{ObservedCluster, ObservedPod, ObservedRaftMember, ReplicationStatus};
@@ -246,7 +246,7 @@ impl ObservedBrokerGroup {
                 let leads = own.is_some_and(|own| own.report.id == master.report.id);
                 let follows = own.is_some_and(|own| {
                     state.in_sync.contains(&own.report.id)
-                        && own.report.activity == ReportedReplicaRole::Following
+                        && own.report.activity == ReplicaActivityInEpoch::Following
                         && own.report.is_trusted
                         && is_current(own)
                 });

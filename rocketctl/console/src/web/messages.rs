@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use admin::{
-    MAX_CONTENT, MessageExt, MessageSearch, MessageSearchCriteria, select_broker_addr, track_type,
+    MAX_CONTENT, MessageExt, MessageSearchCriteria, RunningMessageSearch, select_broker_addr,
+    track_type,
 };
 use axum::body::Body;
 use axum::extract::Path;
@@ -53,7 +54,8 @@ pub(super) async fn find(
 ) -> Result<MessageSearchResults, ConsolePageError> {
     let wanted = search_criteria(visit)?;
     let admin = visit.cluster.admin();
-    let search = MessageSearch::begin(admin, route, topic, wanted, LIMITS, messages::row).await;
+    let search =
+        RunningMessageSearch::begin(admin, route, topic, wanted, LIMITS, messages::row).await;
     Ok(search.finish(admin).await)
 }
 
@@ -197,7 +199,7 @@ struct StreamingMessageSearch {
     page: MessageSearchPage,
     route: TopicRouteData,
     criteria: MessageSearchCriteria,
-    search: Option<MessageSearch<messages::MessageRow>>,
+    search: Option<RunningMessageSearch<messages::MessageRow>>,
     streamed_message_count: usize,
 }
 
@@ -217,7 +219,7 @@ impl StreamingMessageSearch {
             Some(search) => !search.advance(admin).await,
             None => {
                 let wanted = self.criteria.clone();
-                let begun = MessageSearch::begin(
+                let begun = RunningMessageSearch::begin(
                     admin,
                     &self.route,
                     &self.page.topic,

@@ -29,7 +29,7 @@ use remoting::RemotingClient;
 use super::LocalClusterSupervisor;
 use crate::local::plan::{self as local_plan, LocalPodProgramKind, LocalPodSpec};
 use crate::manifest::ClusterManifest;
-use crate::state::secrets::{self, KubeSecretsByName, LocalClusterCredentials};
+use crate::state::secrets::{self, KubeSecretsByName, LocalClusterCredentialPaths};
 use crate::state::{LocalClusterPhase, LocalPodPhase, LocalPodState};
 
 /// Time until the next reconcile, unless a pod changes before.
@@ -188,7 +188,7 @@ impl LocalClusterSupervisor {
         );
         let now = jiff::Timestamp::now().as_second();
         let secrets = secrets::prepare(path, &cluster, &manifest.secrets, &users, now, true)?;
-        let access = LocalClusterCredentials::new(path, &cluster.name, &cluster.security);
+        let access = LocalClusterCredentialPaths::new(path, &cluster.name, &cluster.security);
         // Without `spec.security`, the credentials on the command line count.
         let mut config = if access.is_open() {
             crate::client::client("")

@@ -27,7 +27,7 @@ use runtime::sync::{Mutex, RwLock};
 use store::{Clock, ConsumeQueue, MessageStore, PutError};
 
 pub use self::name::{InvalidTopicName, MAX_RETRY_TOPIC_BYTES, MAX_TOPIC_BYTES, validate_name};
-use self::placement::{OrderTopicLayoutSyncTracker, OrderTopicQueueLayout};
+use self::placement::{OrderTopicLayoutPeerSyncTracker, OrderTopicQueueLayout};
 pub use self::table::TopicTable;
 use self::table::{TopicsByName, TopicsJsonFile};
 use crate::config_file;
@@ -317,7 +317,7 @@ pub struct TopicConfigManager {
     registrar: NamesrvRegistrar,
     changes_pending_state_log: Arc<UnloggedMetadataChanges>,
     /// The rounds that keep each [`OrderTopicQueueLayout`] up to date.
-    pub order_layout_sync_tracker: OrderTopicLayoutSyncTracker,
+    pub order_layout_sync_tracker: OrderTopicLayoutPeerSyncTracker,
 }
 
 impl TopicConfigManager {
@@ -371,7 +371,7 @@ impl TopicConfigManager {
             clock,
             registrar,
             changes_pending_state_log: unlogged,
-            order_layout_sync_tracker: OrderTopicLayoutSyncTracker::default(),
+            order_layout_sync_tracker: OrderTopicLayoutPeerSyncTracker::default(),
         })
     }
 

@@ -83,14 +83,14 @@ impl Topic {
 
 /// Starts and counts the rounds. They run one after the other, and are numbered from 1.
 #[derive(Default)]
-pub struct OrderTopicLayoutSyncTracker {
+pub struct OrderTopicLayoutPeerSyncTracker {
     round_requested: Notify,
     must_notify_other_masters: AtomicBool,
     last_started_round: AtomicU64,
     last_finished_round: watch::Sender<u64>,
 }
 
-impl OrderTopicLayoutSyncTracker {
+impl OrderTopicLayoutPeerSyncTracker {
     /// Asks for a round that begins after this call, and returns its number.
     pub fn request(&self) -> u64 {
         let number = self.last_started_round.load(Ordering::SeqCst) + 1;

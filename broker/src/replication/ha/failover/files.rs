@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use broker_core::node::settings::BrokerSettings;
 use controller::epochs::MasterEpochHistory;
-use controller::member::{ReplicaFailoverStateMachine, StoredReplicaState};
+use controller::member::{ReplicaFailoverStateMachine, ReplicaLocalPersistentState};
 use protocol::controller::ReplicaId;
 use store::{LastShutdown, MessageStore};
 
@@ -25,7 +25,7 @@ const BLOCK_BYTES: usize = 4 << 10;
 pub(super) struct PersistedReplicaIdEpochsAndState {
     pub(super) id: ReplicaId,
     pub(super) epochs: MasterEpochHistory,
-    pub(super) state: StoredReplicaState,
+    pub(super) state: ReplicaLocalPersistentState,
 }
 
 impl PersistedReplicaIdEpochsAndState {
@@ -75,7 +75,7 @@ impl ReplicaStateFiles {
             return Ok(());
         }
         let distrust = || {
-            let mut state: StoredReplicaState =
+            let mut state: ReplicaLocalPersistentState =
                 read(&self.state_path, |t| serde_json::from_str(t))?;
             state.is_trusted = false;
             write(&self.state_path, &serde_json::to_vec(&state)?)

@@ -22,7 +22,7 @@ use broker_core::replication::election::{
 use controller::HEARTBEAT_INTERVAL;
 use controller::in_sync::{MasterAckAndReadLimits, SyncStateSetTracker};
 use controller::member::{AssignedReplicaRole, ReplicaFailoverStateMachine};
-use protocol::controller::{ReplicaAddresses, ReplicaHeartbeat, ReportedReplicaRole};
+use protocol::controller::{ReplicaActivityInEpoch, ReplicaAddresses, ReplicaHeartbeat};
 use remoting::{LogThrottle, RemotingClient};
 use runtime::sync::{Mutex, MutexGuard};
 use runtime::task::spawn_blocking;
@@ -196,7 +196,7 @@ impl ControllerModeFailoverService {
     /// controller may miss that, or forget it with its volumes. So the slave must catch up again
     /// before it is elected. Blocks.
     pub(super) fn distrust_if_slave(&self) {
-        if self.member().last_report().activity != ReportedReplicaRole::Following {
+        if self.member().last_report().activity != ReplicaActivityInEpoch::Following {
             return;
         }
         self.member().distrust();
@@ -245,7 +245,7 @@ impl ControllerModeFailoverService {
         // Without an address, requests for the master are held instead of being forwarded.
         let is_lost = matches!(
             activity,
-            ReportedReplicaRole::MasterRefused | ReportedReplicaRole::MasterSilent
+            ReplicaActivityInEpoch::MasterRefused | ReplicaActivityInEpoch::MasterSilent
         );
         let master = match &assignment {
             AssignedReplicaRole::Follow(_, master) if !is_lost => MasterAddress {
