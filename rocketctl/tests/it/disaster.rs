@@ -104,14 +104,37 @@ fn the_same_file_brings_back_three_groups_with_their_users() {
     send(&f, "saved", 12);
     let before = users();
     f.ok(&["down"]);
+    // Only the brokers' Secret is kept.
+    let secrets = f.data().join("default/demo/secrets");
+    let (internal, kept) = (
+        secrets.join("demo-rocketmq-internal"),
+        f.directory.path().join("kept"),
+    );
+    fs::rename(&internal, &kept).unwrap();
     disaster(&f);
+    fs::create_dir_all(&secrets).unwrap();
+    fs::rename(&kept, &internal).unwrap();
 
+    let check_new_passwords = |before: [(&str, String); 2]| {
+        for ((user, old), (_, new)) in before.into_iter().zip(users()) {
+            assert!(send_as(user, &new) && !send_as(user, &old), "{user}");
+        }
+    };
     f.up(&file, &[]);
     assert_eq!(f.bodies("orders").len(), 12);
     assert!(send_as("by-hand", "its-password"));
-    for ((user, old), (_, new)) in before.into_iter().zip(users()) {
-        assert!(send_as(user, &new) && !send_as(user, &old), "{user}");
-    }
+    check_new_passwords(before);
+    let (before, bodies) = (users(), f.bodies("orders").len());
+    f.ok(&["down"]);
+    disaster(&f);
+
+    f.up(&file, &[]);
+    assert_eq!(f.bodies("orders").len(), bodies);
+    check_new_passwords(before);
+    assert!(!send_as("by-hand", "its-password"));
+    let update = ["updateUser", "-c", "demo", "-u", "by-hand", "-p", "new"];
+    f.ok(&[&["mqadmin"], &update[..]].concat());
+    assert!(send_as("by-hand", "new"));
     f.ok(&["down"]);
     disaster(&f);
     spec["broker"]["groups"] = json!(2);
