@@ -427,10 +427,7 @@ async fn a_name_server_may_be_told_to_wait_for_its_brokers() {
 /// brokers' own at the same time.
 #[tokio::test]
 async fn clients_outside_get_other_addresses() {
-    // The port is free when the name server starts, unless another program takes it in this moment.
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = free.local_addr().unwrap().port();
-    drop(free);
+    let port = harness::free_port();
     let fixture = TestNameServer::start(|config| config.external_listen_port = port).await;
     for (name, address) in [("a", "10.0.0.1:10911"), ("b", "10.0.0.2:10911")] {
         let answer = fixture.ask(registration(name, 0, address, &["t"])).await;
@@ -528,12 +525,7 @@ async fn the_default_port_of_probes_keeps_no_other_name_server_from_starting() {
 
 #[tokio::test]
 async fn probes_and_metrics() {
-    let free = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port();
-    let f = TestNameServer::start(|c| c.http_port = free).await;
+    let f = TestNameServer::start(|c| c.http_port = harness::free_port()).await;
     let http = f.server.http_address().unwrap();
     assert!(get(http, "/livez").starts_with("HTTP/1.1 200"));
     let waiting = get(http, "/readyz");
