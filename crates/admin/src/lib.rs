@@ -3,7 +3,7 @@
 //! Each file adds the methods of one subject to [`AdminClient`]. Nothing is cached.
 //!
 //! ```no_run
-//! use admin::{AdminClient, OrderConfUpdate};
+//! use admin::{AdminClient, OrderConfUpdateMode};
 //! use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
 //! use remoting::{ClientConfig, RemotingClient};
 //!
