@@ -9,7 +9,7 @@ use operator_core::api::{RocketTopic, RocketUser};
 use operator_core::security::{
     CA_CERTIFICATE, CERTIFICATE, PASSWORD, PRIVATE_KEY, SecretData, USERNAME,
 };
-use remoting::tls::PemBundle;
+use remoting::tls::ClientTlsPemBundle;
 use remoting::{ClientConfig, Credentials, RemotingClient, TlsContext};
 use serde_json::{Value, json};
 
@@ -106,7 +106,7 @@ async fn read(space: &TestNamespace, name: &str) -> Result<SecretData> {
 /// Whether the broker accepts the user of one Secret on a new connection with the certificates of
 /// another. An error if there is no connection.
 async fn sign_in(space: &TestNamespace, user: &SecretData, tls: &SecretData) -> Result<bool> {
-    let pem = PemBundle {
+    let pem = ClientTlsPemBundle {
         certificate: tls[CERTIFICATE].clone(),
         key: tls[PRIVATE_KEY].clone(),
         ca_certificate: Some(tls[CA_CERTIFICATE].clone()),
