@@ -76,7 +76,7 @@ pub(crate) struct HalfMessage<'a> {
 }
 
 impl<'a> HalfMessage<'a> {
-    /// Returns `None` if the record is no half message or lacks its real topic.
+    /// Returns `None` if the record is no half message or lacks its real topic or queue.
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
         let record = MessageRecordView::parse(bytes).ok()?;
         (record.topic == TRANS_HALF_TOPIC.as_bytes()).then_some(())?;
@@ -97,7 +97,7 @@ impl<'a> HalfMessage<'a> {
         Some(Self {
             record,
             real_topic: text(property::REAL_TOPIC)?,
-            queue_id: i32::try_from(number(property::REAL_QID).unwrap_or(0)).unwrap_or(0),
+            queue_id: i32::try_from(number(property::REAL_QID)?).ok()?,
             producer_group: text(property::PGROUP).unwrap_or_default(),
             offset: HalfMessageAndOriginalOffsets {
                 queue_offset: record.queue_offset,
@@ -341,6 +341,15 @@ mod tests {
         );
         let other = record("T", b"x", half.record.properties, 0);
         assert!(HalfMessage::parse(&other).is_none());
+    }
+
+    #[test]
+    fn a_half_message_without_a_queue_id_is_not_delivered_to_queue_0() {
+        for queue_id in ["", "REAL_QID\u{1}x\u{2}", "REAL_QID\u{1}4294967296\u{2}"] {
+            let properties = format!("REAL_TOPIC\u{1}T\u{2}{queue_id}");
+            let bytes = record(TRANS_HALF_TOPIC, b"x", properties.as_bytes(), 0);
+            assert!(HalfMessage::parse(&bytes).is_none(), "{queue_id}");
+        }
     }
 
     #[test]
