@@ -36,9 +36,12 @@ pub(crate) fn connect_as(identity: CliCredentialSources) {
 /// The settings of a new client for these servers, `host:port` separated by `;`.
 pub(crate) fn client(servers: &str) -> ClientConfig {
     let identity = IDENTITY.lock().clone().unwrap_or_default();
-    let access = identity
-        .local_clusters
-        .and_then(|root| access_to(&root, servers));
+    let access = identity.local_clusters.and_then(|root| {
+        access_to(&root, servers).unwrap_or_else(|error| {
+            eprintln!("warning: {error:#}");
+            None
+        })
+    });
     let mut config = identity.user_supplied_config;
     if let Some(access) = access {
         if identity.prefers_local_credentials {

@@ -366,14 +366,14 @@ fn signal(pid: u32, signal: Signal) -> Result<()> {
 
 pub(crate) fn down(root: &LocalClustersRootDir, args: &LocalClusterDownArgs) -> Result<()> {
     let alive: Vec<_> = root
-        .clusters()
+        .clusters()?
         .into_iter()
         .filter(LocalClusterDir::is_running)
         .collect();
     let directory = match select(alive, args.cluster.as_deref(), "running") {
         Ok(directory) => directory,
         // A stopped cluster can still be deleted.
-        Err(_) if args.delete_data => select(root.clusters(), args.cluster.as_deref(), "known")?,
+        Err(_) if args.delete_data => select(root.clusters()?, args.cluster.as_deref(), "known")?,
         Err(e) => return Err(e),
     };
     let title = directory.title();
@@ -428,7 +428,7 @@ pub(crate) fn down(root: &LocalClustersRootDir, args: &LocalClusterDownArgs) -> 
 }
 
 pub(crate) fn status(root: &LocalClustersRootDir, args: &LocalClusterStatusArgs) -> Result<()> {
-    let mut directories = root.clusters();
+    let mut directories = root.clusters()?;
     if args.cluster.is_some() {
         directories = vec![select(directories, args.cluster.as_deref(), "known")?];
     }
@@ -743,7 +743,7 @@ impl LocalPodProgressPrinter {
 }
 
 pub(crate) fn logs(root: &LocalClustersRootDir, args: &LocalPodLogsArgs) -> Result<()> {
-    let directory = select(root.clusters(), args.cluster.as_deref(), "known")?;
+    let directory = select(root.clusters()?, args.cluster.as_deref(), "known")?;
     let mut files: Vec<PathBuf> = std::fs::read_dir(directory.logs())
         .with_context(|| format!("cannot read {}", directory.logs().display()))?
         .flatten()

@@ -99,7 +99,7 @@ pub(crate) fn prepare(
             );
             LocalPodAddressAllocator::new(network::choose(
                 &seed,
-                &root.networks(),
+                &root.networks()?,
                 many,
                 network::is_free,
             )?)

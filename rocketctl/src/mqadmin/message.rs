@@ -572,7 +572,8 @@ struct MessageTraceRecord {
     is_publish: bool,
     msg_id: String,
     group: String,
-    at_ms: i64,
+    /// Older clients write no time into a `SubAfter` record.
+    at_ms: Option<i64>,
     cost_ms: String,
     success: bool,
 }
@@ -585,7 +586,7 @@ fn parse_trace_records(text: &str) -> Vec<MessageTraceRecord> {
             is_publish,
             msg_id: field(id).to_owned(),
             group: field(group).to_owned(),
-            at_ms: field(at).parse().unwrap_or_default(),
+            at_ms: field(at).parse().ok(),
             cost_ms: field(cost).to_owned(),
             success: field(success) == "true",
         };
@@ -636,7 +637,7 @@ async fn trace(call: MqadminCommandContext) -> Result<()> {
                 json!(if report.is_publish { "Pub" } else { "Sub" }),
                 json!(report.group),
                 json!(message.born_host.ip().to_string()),
-                json!(java::seconds(report.at_ms)),
+                json!(report.at_ms.map(java::seconds)),
                 json!(format!("{}ms", report.cost_ms)),
                 json!(if report.success { "success" } else { "failed" }),
             ];
@@ -1027,8 +1028,10 @@ mod tests {
                 consumed[0].at_ms,
                 consumed[0].success
             ),
-            ("Billing", 9, false)
+            ("Billing", Some(9), false)
         );
+        let without_time = "SubAfter\u{1}R\u{1}ID\u{1}4\u{1}false\u{1}key\u{1}0\u{2}";
+        assert_eq!(parse_trace_records(without_time)[0].at_ms, None);
         assert!(parse_trace_records("SubBefore\u{1}1\u{2}nonsense").is_empty());
     }
 }

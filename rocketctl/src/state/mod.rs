@@ -62,36 +62,44 @@ impl LocalClustersRootDir {
     }
 
     /// All clusters that were started and not deleted.
-    pub(crate) fn clusters(&self) -> Vec<LocalClusterDir> {
-        let names = |path: &Path| -> BTreeSet<String> {
-            std::fs::read_dir(path)
-                .into_iter()
-                .flatten()
-                .flatten()
-                .filter(|e| e.path().is_dir())
-                .filter_map(|e| e.file_name().into_string().ok())
-                .collect()
-        };
+    pub(crate) fn clusters(&self) -> Result<Vec<LocalClusterDir>> {
         let mut found = Vec::new();
-        for namespace in names(&self.0) {
-            for name in names(&self.0.join(&namespace)) {
+        for namespace in subdirectories(&self.0)? {
+            for name in subdirectories(&self.0.join(&namespace))? {
                 let directory = self.cluster(&namespace, &name);
                 if directory.manifest().exists() {
                     found.push(directory);
                 }
             }
         }
-        found
+        Ok(found)
     }
 
     /// The networks of all clusters, running or not.
-    pub(crate) fn networks(&self) -> BTreeSet<LocalClusterLoopbackNetwork> {
-        self.clusters()
-            .iter()
-            .filter_map(|c| c.addresses().ok().flatten())
-            .map(|a| a.network)
-            .collect()
+    pub(crate) fn networks(&self) -> Result<BTreeSet<LocalClusterLoopbackNetwork>> {
+        let mut networks = BTreeSet::new();
+        for cluster in self.clusters()? {
+            networks.extend(cluster.addresses()?.map(|addresses| addresses.network));
+        }
+        Ok(networks)
     }
+}
+
+/// The names of the directories in `path`; none if `path` does not exist.
+fn subdirectories(path: &Path) -> Result<BTreeSet<String>> {
+    let context = || format!("cannot read {}", path.display());
+    let entries = match std::fs::read_dir(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
+        entries => entries.with_context(context)?,
+    };
+    let mut names = BTreeSet::new();
+    for entry in entries {
+        let entry = entry.with_context(context)?;
+        if entry.path().is_dir() {
+            names.extend(entry.file_name().into_string());
+        }
+    }
+    Ok(names)
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -323,9 +331,10 @@ impl LocalClusterState {
 pub(crate) fn access_to(
     root: &LocalClustersRootDir,
     servers: &str,
-) -> Option<LocalClusterCredentialPaths> {
+) -> Result<Option<LocalClusterCredentialPaths>> {
     let is_asked = |address: &String| servers.split(';').any(|one| one.trim() == address);
-    root.clusters()
+    let state = root
+        .clusters()?
         .into_iter()
         .filter_map(|cluster| cluster.state().filter(|_| cluster.is_running()))
         .filter(|state| !state.access.is_open())
@@ -336,8 +345,8 @@ pub(crate) fn access_to(
                 .map(|pod| &pod.address)
                 .chain(&state.name_servers)
                 .any(is_asked)
-        })
-        .map(|state| state.access)
+        });
+    Ok(state.map(|state| state.access))
 }
 
 /// The running cluster for a command: the one with this name, or the only one.
@@ -346,7 +355,7 @@ pub(crate) fn running(
     wanted: Option<&str>,
 ) -> Result<(LocalClusterDir, LocalClusterState)> {
     let directory = select(
-        root.clusters()
+        root.clusters()?
             .into_iter()
             .filter(LocalClusterDir::is_running)
             .collect(),
@@ -423,10 +432,14 @@ mod tests {
         let lock = directory.lock().unwrap();
         assert!(lock.is_some());
         assert!(directory.is_running());
-        assert_eq!(root.clusters(), vec![directory.clone()]);
+        assert_eq!(root.clusters().unwrap(), vec![directory.clone()]);
         drop(lock);
         assert!(!directory.is_running());
         std::fs::remove_dir_all(root.path()).unwrap();
+        assert_eq!(root.clusters().unwrap(), []);
+        std::fs::write(root.path(), b"not a directory").unwrap();
+        assert!(root.clusters().is_err());
+        std::fs::remove_file(root.path()).unwrap();
     }
 
     #[test]

@@ -254,22 +254,23 @@ pub(crate) fn user_secret_names(
 
 /// The users of RocketUser objects that are no longer in the file, by Secret. `known` are the
 /// Secrets that still count.
-pub(crate) fn removed_users(cluster: &Path, known: &BTreeSet<String>) -> BTreeMap<String, String> {
-    let stored = std::fs::read_dir(cluster.join("secrets"));
-    let names: BTreeSet<String> = stored
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .filter(|name| !known.contains(name))
-        .collect();
-    names
-        .into_iter()
-        .filter_map(|name| {
-            let path = secret_dir(cluster, &name).join(security::USERNAME);
-            Some((name, std::fs::read_to_string(path).ok()?))
-        })
-        .collect()
+pub(crate) fn removed_users(
+    cluster: &Path,
+    known: &BTreeSet<String>,
+) -> Result<BTreeMap<String, String>> {
+    let mut users = BTreeMap::new();
+    for name in super::subdirectories(&cluster.join("secrets"))?.difference(known) {
+        let path = secret_dir(cluster, name).join(security::USERNAME);
+        match std::fs::read_to_string(&path) {
+            // A Secret with a certificate has no user.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            user => {
+                let user = user.with_context(|| format!("cannot read {}", path.display()))?;
+                users.insert(name.clone(), user);
+            }
+        }
+    }
+    Ok(users)
 }
 
 /// How this program reaches the servers of a cluster with users or TLS.

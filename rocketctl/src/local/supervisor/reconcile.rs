@@ -399,7 +399,7 @@ impl LocalClusterSupervisor {
                     &manifest.cluster,
                     &manifest.topics_groups_and_users.users(),
                 );
-                let gone = secrets::removed_users(&self.directory.path, &in_use);
+                let gone = secrets::removed_users(&self.directory.path, &in_use)?;
                 (&step.secrets, gone)
             }
             None => (&no_secrets, BTreeMap::new()),
