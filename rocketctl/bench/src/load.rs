@@ -91,6 +91,8 @@ pub struct BenchWorkload {
     pub requests_per_second: Option<f64>,
     pub warmup: Duration,
     pub duration: Duration,
+    /// The measurement ends early when it has counted so many messages, or a failure.
+    pub message_limit: Option<u64>,
     /// Processes whose CPU time is divided by the number of messages.
     pub broker_pids: Vec<u32>,
     /// The user who signs sends.
@@ -121,6 +123,7 @@ impl BenchWorkload {
             requests_per_second: None,
             warmup: Duration::ZERO,
             duration: Duration::from_secs(1),
+            message_limit: None,
             broker_pids: Vec::new(),
             signed_by: None,
             tls: false,
@@ -273,6 +276,10 @@ impl LoadGeneratorStats {
         }
     }
 
+    pub(crate) fn has_reached(&self, message_limit: Option<u64>) -> bool {
+        message_limit.is_some_and(|limit| self.messages >= limit || self.failures > 0)
+    }
+
     pub(crate) fn new() -> Result<Self> {
         Ok(LoadGeneratorStats {
             messages: 0,
@@ -374,7 +381,8 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
         .requests_per_second
         .map(|rate| pace(&poll, rate))
         .transpose()?;
-    let (measure_from, stop_at) = (began + load.warmup, began + load.warmup + load.duration);
+    let measure_from = began + load.warmup;
+    let mut stop_at = measure_from + load.duration;
     let mut generator = LoadGenerator {
         workload: load,
         epoll: poll,
@@ -399,6 +407,9 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
         if measured.is_none() && now >= measure_from {
             measured = Some((now, process::cpu_seconds(own)?, cpu_of(&load.broker_pids)?));
             tally = LoadGeneratorStats::new()?;
+        }
+        if measured.is_some() && finished.is_none() && tally.has_reached(load.message_limit) {
+            stop_at = now;
         }
         if finished.is_none() && now >= stop_at {
             let Some((from, own_cpu, broker_cpu)) = measured else {
@@ -767,6 +778,19 @@ mod tests {
         assert_eq!(report.failures, 0);
         assert!(report.p50_ms > 0.0 && report.p50_ms <= report.max_ms);
         assert!(report.broker_cpu_us_per_message.is_some());
+    }
+
+    #[test]
+    fn a_load_ends_at_its_message_limit() {
+        let report = run(&BenchWorkload {
+            warmup: Duration::ZERO,
+            duration: Duration::from_mins(1),
+            message_limit: Some(100),
+            ..load(None)
+        })
+        .unwrap();
+        // The responses to all eight requests in flight may be read at once.
+        assert!((100..108).contains(&report.messages), "{report:?}");
     }
 
     #[test]

@@ -13,7 +13,7 @@ use bench::load::{self, BenchWorkload, BenchWorkloadKind};
 use clap::{Args, ValueEnum};
 
 use super::compare::{BenchContext, BenchResultRow};
-use super::scenarios::{self, installed};
+use super::scenarios::{self, installed, run_until};
 use super::servers::BenchCluster;
 
 #[derive(Args, Debug)]
@@ -63,9 +63,9 @@ impl PerMessageCostMetric {
             Self::PullFromFile => 2_600.0,
             Self::Filter => 1_200.0,
             Self::Waiting => 5.0,
-            Self::GrpcSend => 85_000.0,
-            Self::GrpcReceive => 40_000.0,
-            Self::GrpcAck => 105_000.0,
+            Self::GrpcSend => 70_000.0,
+            Self::GrpcReceive => 36_000.0,
+            Self::GrpcAck => 95_000.0,
             Self::Calls => 4.0,
             // None but for the threads that look around now and then.
             Self::HandOffs => 0.02,
@@ -139,14 +139,15 @@ const WAIT: Duration = Duration::from_secs(3_600);
 const TRIES: usize = 3;
 /// Messages to pull: with [`CONF`] all of them are still in the memory of the broker.
 const TO_PULL: u64 = 8_000;
-/// Fewer messages would say more about the beginning than about a message.
-const MEASURED: u64 = 10_000;
-/// The same for gRPC and for traced system calls, which take several times as long.
-const MEASURED_CALLS: u64 = 3_000;
+const WARM_UP_MESSAGES: u64 = 1_000;
+/// Each measurement has a fixed number of messages, so that the cost of opening its connections is
+/// the same share of a count on a slow machine as on a fast one.
+const MEASURED_SENDS: u64 = 10_000;
+const MEASURED_PULLS: u64 = 100_000;
+/// Fewer than [`TO_PULL`], because a group receives each message only once.
+const MEASURED_GRPC_MESSAGES: u64 = 6_000;
 /// How long a tracer may take to write its result.
 const TRACE_OUTPUT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a broker may take for [`MEASURED`] messages while its instructions are counted.
-const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let counts = PerMessageCostMetric::value_variants().iter();
@@ -170,37 +171,13 @@ fn tools() -> Result<()> {
     Ok(())
 }
 
-/// Repeats a load until so many messages went through: a busy machine may hardly begin within the
-/// first.
-fn at_least(messages: u64, load: impl Fn() -> Result<u64>) -> Result<u64> {
-    let began = Instant::now();
-    let mut all = 0;
-    while all < messages {
-        ensure!(
-            began.elapsed() < MEASUREMENT_TIMEOUT,
-            "only {all} messages went through"
-        );
-        all += load()?;
-    }
-    Ok(all)
-}
-
-fn sends(servers: &BenchCluster, connections: usize, seconds: f64) -> Result<u64> {
-    messages_of(
-        BenchWorkload::sends(servers.broker, connections, 1),
-        seconds,
-    )
-}
-
-fn messages_of(load: BenchWorkload, seconds: f64) -> Result<u64> {
-    let duration = Duration::from_secs_f64(seconds);
-    let report = load::run(&BenchWorkload { duration, ..load })?;
-    ensure!(report.failures == 0, "refused: {:?}", report.first_failure);
-    Ok(report.messages)
+fn sends(servers: &BenchCluster, connections: usize, messages: u64) -> Result<u64> {
+    let load = BenchWorkload::sends(servers.broker, connections, 1);
+    run_until(&load, messages)
 }
 
 fn warm(servers: &BenchCluster) -> Result<Option<TcpStream>> {
-    sends(servers, 64, 0.5)?;
+    sends(servers, 64, WARM_UP_MESSAGES)?;
     Ok(None)
 }
 
@@ -218,35 +195,37 @@ fn warm_with_queues(servers: &BenchCluster) -> Result<Option<TcpStream>> {
 }
 
 fn measured_sends(servers: &BenchCluster) -> Result<u64> {
-    at_least(MEASURED, || sends(servers, 64, 3.0))
+    sends(servers, 64, MEASURED_SENDS)
 }
 
 /// One send at a time. With many connections, the number of sends that share a write depends on the
 /// scheduler, and changes the count by more than the difference that is to be measured.
 fn measured_single_sends(servers: &BenchCluster) -> Result<u64> {
-    at_least(MEASURED, || sends(servers, 1, 3.0))
+    sends(servers, 1, MEASURED_SENDS)
 }
 
-/// Sends messages to pull, and pulls once so that everything is created.
+/// Sends messages to pull, and pulls some so that everything is created.
 fn fill(servers: &BenchCluster) -> Result<Option<TcpStream>> {
-    scenarios::send_messages(&BenchWorkload::sends(servers.broker, 4, 4), TO_PULL)?;
-    pulls(BenchWorkload::sends(servers.broker, 4, 1), 0.5)?;
+    run_until(&BenchWorkload::sends(servers.broker, 4, 4), TO_PULL)?;
+    pulls(BenchWorkload::sends(servers.broker, 4, 1), TO_PULL)?;
     Ok(None)
 }
 
 fn fill_filtered(servers: &BenchCluster) -> Result<Option<TcpStream>> {
     let load = scenarios::filtered(BenchWorkload::sends(servers.broker, 4, 4));
-    scenarios::send_messages(&load, TO_PULL)?;
-    pulls(
-        scenarios::filtering(BenchWorkload::sends(servers.broker, 4, 1)),
-        0.5,
-    )?;
+    run_until(&load, TO_PULL)?;
+    filtered_pulls(servers, TO_PULL)?;
     Ok(None)
 }
 
-fn pulls(load: BenchWorkload, seconds: f64) -> Result<u64> {
+fn pulls(load: BenchWorkload, messages: u64) -> Result<u64> {
     let kind = BenchWorkloadKind::Pull { count: 32 };
-    messages_of(BenchWorkload { kind, ..load }, seconds)
+    run_until(&BenchWorkload { kind, ..load }, messages)
+}
+
+fn filtered_pulls(servers: &BenchCluster, messages: u64) -> Result<u64> {
+    let load = BenchWorkload::sends(servers.broker, 4, 1);
+    pulls(scenarios::filtering(load), messages)
 }
 
 fn measured_grpc_sends(servers: &BenchCluster) -> Result<u64> {
@@ -254,41 +233,29 @@ fn measured_grpc_sends(servers: &BenchCluster) -> Result<u64> {
         grpc: Some(servers.grpc()),
         ..BenchWorkload::sends(servers.broker, 64, 1)
     };
-    at_least(MEASURED_CALLS, || messages_of(load.clone(), 6.0))
+    run_until(&load, MEASURED_GRPC_MESSAGES)
 }
 
-/// Each round has a group of its own, which reads the same messages from the beginning.
 fn measured_receives(servers: &BenchCluster, acks_per_call: usize) -> Result<u64> {
-    let round = Cell::new(0);
-    at_least(MEASURED_CALLS, || {
-        let load = BenchWorkload {
-            kind: BenchWorkloadKind::Pop {
-                count: 32,
-                acknowledge: true,
-            },
-            grpc: Some(servers.grpc()),
-            acks_per_call,
-            consumer_group: format!("bench-{}", round.replace(round.get() + 1)),
-            ..BenchWorkload::sends(servers.broker, 4, 1)
-        };
-        scenarios::make_group(servers, &load.consumer_group, &load.topic)?;
-        messages_of(load, 3.0)
-    })
+    let load = BenchWorkload {
+        kind: BenchWorkloadKind::Pop {
+            count: 32,
+            acknowledge: true,
+        },
+        grpc: Some(servers.grpc()),
+        acks_per_call,
+        ..BenchWorkload::sends(servers.broker, 4, 1)
+    };
+    scenarios::make_group(servers, &load.consumer_group, &load.topic)?;
+    run_until(&load, MEASURED_GRPC_MESSAGES)
 }
 
 fn measured_pulls(servers: &BenchCluster) -> Result<u64> {
-    at_least(MEASURED, || {
-        pulls(BenchWorkload::sends(servers.broker, 4, 1), 3.0)
-    })
+    pulls(BenchWorkload::sends(servers.broker, 4, 1), MEASURED_PULLS)
 }
 
 fn measured_filter(servers: &BenchCluster) -> Result<u64> {
-    at_least(MEASURED, || {
-        pulls(
-            scenarios::filtering(BenchWorkload::sends(servers.broker, 4, 1)),
-            3.0,
-        )
-    })
+    filtered_pulls(servers, MEASURED_PULLS)
 }
 
 /// User instructions of the broker for each message of `measured`.
@@ -342,7 +309,7 @@ fn traced(bench: &BenchContext<'_>, connections: usize) -> Result<(f64, f64)> {
     let duration = Cell::new(Duration::ZERO);
     let (all, futex, messages) = calls(bench, connections, |servers| {
         let began = Instant::now();
-        let messages = at_least(MEASURED_CALLS, || sends(servers, connections, 2.0));
+        let messages = sends(servers, connections, MEASURED_SENDS);
         duration.set(began.elapsed());
         messages
     })?;

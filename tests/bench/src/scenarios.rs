@@ -146,7 +146,7 @@ pub(super) fn pull(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         ASYNC,
     )?;
     for servers in [&original, &ours] {
-        send_messages(&sends(servers, 4, 4), MESSAGES)?;
+        run_until(&sends(servers, 4, 4), MESSAGES)?;
     }
     bench.pairs(
         "pull of 32, 4x1",
@@ -199,7 +199,7 @@ pub(super) fn filter(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     )?;
     for servers in [&original, &ours] {
         let load = filtered(sends(servers, 4, 64));
-        send_messages(&BenchWorkload { queues: 1, ..load }, MESSAGES)?;
+        run_until(&BenchWorkload { queues: 1, ..load }, MESSAGES)?;
     }
     bench.pairs(
         "SQL92 filter, one consumer",
@@ -226,13 +226,13 @@ pub(super) fn timers(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             ..sends(&ours, 16, 32)
         };
         // The memory of plain messages is used in both cases.
-        send_messages(&load, PENDING)?;
+        run_until(&load, PENDING)?;
         let (before, _) = process::memory(ours.broker_pid())?;
         let delayed = BenchWorkload {
             properties: "TIMER_DELAY_SEC\u{1}3600\u{2}".into(),
             ..load
         };
-        send_messages(&delayed, PENDING)?;
+        run_until(&delayed, PENDING)?;
         let (after, _) = process::memory(ours.broker_pid())?;
         let began = (Instant::now(), process::cpu_seconds(ours.broker_pid())?);
         std::thread::sleep(IDLE);
@@ -265,7 +265,7 @@ pub(super) fn timers(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         properties: format!("TIMER_DELIVER_MS\u{1}{due_ms}\u{2}"),
         ..sends(&ours, 16, 32)
     };
-    send_messages(&load, AT_ONCE)?;
+    run_until(&load, AT_ONCE)?;
     let rest = due.duration_since(SystemTime::now());
     std::thread::sleep(rest.context("the messages were due before all were sent")?);
     let late = readable(&ours, "Due", AT_ONCE)?;
@@ -386,7 +386,7 @@ fn popping(
             topic: POPPED.into(),
             ..sends(servers, 4, 64)
         };
-        send_messages(&load, bench.args.backlog)?;
+        run_until(&load, bench.args.backlog)?;
     }
     let run = Cell::new(0);
     let group = || format!("bench-{}", run.get());
@@ -436,7 +436,7 @@ pub(super) fn leases(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         topic: POPPED.into(),
         ..sends(&ours, 16, 32)
     };
-    send_messages(&load, POPS + POPS / 10)?;
+    run_until(&load, POPS + POPS / 10)?;
     // The memory of plain messages is used in both cases.
     let (before, _) = process::memory(ours.broker_pid())?;
     let load = BenchWorkload {
@@ -448,7 +448,7 @@ pub(super) fn leases(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         in_flight_per_connection: 1,
         ..load
     };
-    send_messages(&load, POPS)?;
+    run_until(&load, POPS)?;
     let (after, _) = process::memory(ours.broker_pid())?;
     ours.kill()?;
     let again = ours.restart()?.as_secs_f64();
@@ -759,11 +759,11 @@ pub(super) fn restart(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             rotates_queues: true,
             ..BenchWorkload::sends(ours.broker, 16, 32)
         };
-        send_messages(&load, messages)?;
+        run_until(&load, messages)?;
         let mut times = Vec::new();
         for _ in 0..3 {
             // Adds messages that the last recovery has not read.
-            send_messages(&load, 10_000)?;
+            run_until(&load, 10_000)?;
             ours.kill()?;
             times.push(ours.restart()?.as_secs_f64());
         }
@@ -837,7 +837,7 @@ pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         BenchDeploymentMode::Alone,
         ASYNC,
     )?;
-    send_messages(
+    run_until(
         &BenchWorkload {
             kind: BenchWorkloadKind::Send { body_size: 100 },
             topic: "Backlog".into(),
@@ -1083,30 +1083,24 @@ pub(super) fn dledger(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     Ok(lines)
 }
 
-/// Sends at least this many messages, as fast as possible, or pops them.
-pub(super) fn send_messages(load: &BenchWorkload, messages: u64) -> Result<()> {
-    const LONGEST: Duration = Duration::from_secs(3_600);
-    let (mut sent, began) = (0, Instant::now());
-    let mut seconds = 0.1;
-    while sent < messages {
-        let report = load::run(&BenchWorkload {
-            warmup: Duration::ZERO,
-            duration: Duration::from_secs_f64(seconds),
-            ..load.clone()
-        })?;
-        ensure!(
-            report.failures == 0 && began.elapsed() < LONGEST,
-            "after {sent} messages: {} refused: {:?}",
-            report.failures,
-            report.first_failure
-        );
-        sent += report.messages;
-        // Not many more are sent than needed.
-        let rest = messages.saturating_sub(sent) as f64 / report.messages_per_second.max(1.0);
-        // A broker that was just started becomes faster.
-        seconds = rest.clamp(0.02, (2.0 * seconds).min(10.0));
-    }
-    Ok(())
+/// Runs a load until it has counted at least so many messages, and returns their number.
+pub(super) fn run_until(load: &BenchWorkload, messages: u64) -> Result<u64> {
+    const TIMEOUT: Duration = Duration::from_secs(120);
+    const TIMEOUT_PER_MESSAGE: Duration = Duration::from_millis(1);
+    let report = load::run(&BenchWorkload {
+        warmup: Duration::ZERO,
+        duration: TIMEOUT + TIMEOUT_PER_MESSAGE * u32::try_from(messages)?,
+        message_limit: Some(messages),
+        ..load.clone()
+    })?;
+    ensure!(
+        report.failures == 0 && report.messages >= messages,
+        "after {} messages: {} refused: {:?}",
+        report.messages,
+        report.failures,
+        report.first_failure
+    );
+    Ok(report.messages)
 }
 
 pub(super) fn make_topic(servers: &BenchCluster, topic: &str, queues: u32) -> Result<()> {

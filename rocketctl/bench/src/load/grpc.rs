@@ -18,6 +18,7 @@ use grpc::message::{
 use h2::client::SendRequest;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use crate::load::{
@@ -38,6 +39,8 @@ const INVISIBLE: Duration = Duration::from_mins(1);
 struct SharedGrpcBenchState {
     stats: Mutex<LoadGeneratorStats>,
     stopped: AtomicBool,
+    message_limit: Option<u64>,
+    limit_reached: Notify,
 }
 
 /// What a client does.
@@ -66,29 +69,35 @@ pub(crate) fn run(load: &BenchWorkload, at: SocketAddr) -> Result<BenchLoadRepor
         let shared = Arc::new(SharedGrpcBenchState {
             stats: Mutex::new(LoadGeneratorStats::new()?),
             stopped: AtomicBool::new(false),
+            message_limit: load.message_limit,
+            limit_reached: Notify::new(),
         });
-        let mut tasks = JoinSet::new();
+        // No client begins before all are connected: its messages would not be counted.
+        let mut workers = Vec::new();
         for n in 0..load.connections {
             let client =
                 GrpcBenchClient::connect(at, format!("bench@{}@{n}", std::process::id())).await?;
             client.start(load, call).await.context("the settings")?;
             for slot in 0..load.in_flight_per_connection {
-                let caller = GrpcBenchWorker {
+                workers.push(GrpcBenchWorker {
                     client: client.clone(),
                     topic: load.topic.clone(),
                     consumer_group: load.consumer_group.clone(),
                     first_message_number: (n * load.in_flight_per_connection + slot) as u64,
                     message_number_step: (load.connections * load.in_flight_per_connection) as u64,
-                };
-                tasks.spawn(caller.run(call, Arc::clone(&shared)));
+                });
             }
         }
+        let mut tasks: JoinSet<_> = workers
+            .into_iter()
+            .map(|worker| worker.run(call, Arc::clone(&shared)))
+            .collect();
         tokio::time::sleep(load.warmup).await;
         let own = std::process::id();
         let (own_cpu, broker_cpu) = (process::cpu_seconds(own)?, cpu_of(&load.broker_pids)?);
         *shared.stats.lock() = LoadGeneratorStats::new()?;
         let from = Instant::now();
-        tokio::time::sleep(load.duration).await;
+        let _ = tokio::time::timeout(load.duration, shared.limit_reached.notified()).await;
         let elapsed = from.elapsed();
         let own_cpu = process::cpu_seconds(own)? - own_cpu;
         let broker_cpu = cpu_of(&load.broker_pids)?
@@ -148,7 +157,11 @@ impl GrpcBenchWorker {
                 return done.map(|_| ());
             }
             let took = began.elapsed().as_micros() as u64;
-            shared.stats.lock().add(done, took);
+            let mut stats = shared.stats.lock();
+            stats.add(done, took);
+            if stats.has_reached(shared.message_limit) {
+                shared.limit_reached.notify_waiters();
+            }
         }
         Ok(())
     }
