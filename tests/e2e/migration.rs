@@ -26,6 +26,8 @@ fn old_cluster(space: &TestNamespace) -> Value {
             "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED",
             "--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED",
             "-XX:MaxDirectMemorySize=1g",
+            // Otherwise most of the start is spent on RSA keys for self-signed certificates.
+            "-Dtls.server.mode=disabled",
             "-Drocketmq.home.dir=/rocketmq",
             "-cp",
             "/java/servers/*",

@@ -34,20 +34,19 @@ const JVM: &[&str] = &[
     "--add-opens=java.base/java.util=ALL-UNNAMED",
     "--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED",
     "-Dio.netty.tryReflectionSetAccessible=true",
+    // Otherwise most of a server's start is spent on RSA keys for self-signed certificates.
+    "-Dtls.server.mode=disabled",
     "-XX:+UseSerialGC",
     "-XX:TieredStopAtLevel=1",
     "-Xms64m",
     "-Xmx384m",
     "-XX:MaxDirectMemorySize=512m",
 ];
-/// Without these files Apache's programs log to the terminal, or not at all.
-const LOG_CONFIGS: &[&str] = &[
-    "logback_broker.xml",
-    "rmq.broker.logback.xml",
-    "rmq.namesrv.logback.xml",
-    "logback_tools.xml",
-    "rmq.tools.logback.xml",
-];
+/// Without these files the programs of 4.9 log to the terminal, or not at all.
+const LOG_CONFIGS: &[&str] = &["logback_broker.xml", "logback_tools.xml"];
+/// Each flush of the timer wheel of 5.x compares 37 MiB byte by byte, which takes a third of a core
+/// at the default interval. So Apache's broker stops with a stale wheel, as it may on a busy machine.
+pub(crate) const RARE_TIMER_FLUSH: &str = "timerFlushIntervalMs=600000";
 
 pub(crate) struct MixedCluster {
     pub(crate) name: String,
@@ -107,7 +106,7 @@ impl MixedCluster {
             format!(
                 "brokerClusterName=mixed\nbrokerName={group}\nbrokerIP1={host}\nlistenPort={port}\nnamesrvAddr={}\n\
                  storePathRootDir={}\nstorePathCommitLog={}\nmappedFileSizeCommitLog=1048576\nslaveReadEnable=true\n\
-                 messageDelayLevel=1s 20s 30s\nhaHousekeepingInterval=20000\n{more}",
+                 messageDelayLevel=1s 20s 30s\nhaHousekeepingInterval=20000\n{RARE_TIMER_FLUSH}\n{more}",
                 names.address(),
                 store.display(),
                 store.join("commitlog").display(),
@@ -124,6 +123,10 @@ impl MixedCluster {
             .arg(format!("-Duser.home={}", self.directory.path().display()))
             .arg(format!(
                 "-Drocketmq.home.dir={}",
+                self.directory.path().display()
+            ))
+            .arg(format!(
+                "-Drmq.logback.configurationFile={}/conf/logback_broker.xml",
                 self.directory.path().display()
             ))
             .arg("-cp")

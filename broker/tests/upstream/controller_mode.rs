@@ -48,7 +48,8 @@ impl ControllerGroup {
                  namesrvAddr = {name_server}\nallAckInSyncStateSet=true\nlistenPort={}\n\
                  storePathRootDir={store}\nstorePathCommitLog={store}/commitlog\n\
                  brokerIP1=127.0.0.1\nbrokerIP2=127.0.0.1\nbindAddress=127.0.0.1\nhttpPort=0\nslaveReadEnable=true\n\
-                 mappedFileSizeCommitLog=131072\nmessageDelayLevel=1h 2h\nflushConsumerOffsetInterval=500\n",
+                 mappedFileSizeCommitLog=131072\nmessageDelayLevel=1h 2h\nflushConsumerOffsetInterval=500\n\
+                 {RARE_TIMER_FLUSH}\n",
                 port(&addresses[n]),
                 store = store.display(),
             );

@@ -229,8 +229,7 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     let (theirs, ours) = (scene.java_address(), scene.our_address(30911));
     let role = "brokerId=0\nbrokerRole=ASYNC_MASTER\n";
     let ha = theirs.rsplit_once(':').unwrap().1.parse::<u16>().unwrap() + 1;
-    // It then stops before it has written its timer wheel, as it may on a busy machine.
-    let more = format!("{role}haListenPort={ha}\ntimerFlushIntervalMs=600000\n");
+    let more = format!("{role}haListenPort={ha}\n");
     let conf = scene.conf("broker", "mixed-a", &theirs, &names, &more);
     let original = scene.start_java("5.3.3", &conf);
     let topic = TopicConfig::new(TOPIC, QUEUES, 6);

@@ -19,13 +19,11 @@ const REFLECTION_OPTIONS: [&str; 5] = [
     "--add-opens=java.base/java.util=ALL-UNNAMED",
     "-Dio.netty.tryReflectionSetAccessible=true",
 ];
-/// Apache's servers and tools expect these files in `conf`.
-const LOG_CONFIGS: [&str; 5] = [
+/// Apache's servers and tools of 4.9 expect these files in `conf`.
+const LOG_CONFIGS: [&str; 3] = [
     "logback_namesrv.xml",
     "logback_broker.xml",
     "logback_tools.xml",
-    "rmq.namesrv.logback.xml",
-    "rmq.broker.logback.xml",
 ];
 
 fn installed(path: &str) -> PathBuf {
@@ -83,6 +81,12 @@ pub(crate) fn apache_server(sandbox: &Sandbox, version: &str, class: &str) -> Co
         .args(REFLECTION_OPTIONS)
         .arg("--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED")
         .args(["-Xms256m", "-Xmx512m", "-XX:MaxDirectMemorySize=1g"])
+        // Otherwise most of the start is spent on RSA keys for self-signed certificates.
+        .arg("-Dtls.server.mode=disabled")
+        .arg(format!(
+            "-Drmq.logback.configurationFile={}",
+            sandbox.path("conf/logback_broker.xml")
+        ))
         .args([&rocketmq_home(sandbox), class]);
     command
 }
