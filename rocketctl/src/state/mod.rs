@@ -65,7 +65,12 @@ impl LocalClustersRootDir {
     pub(crate) fn clusters(&self) -> Result<Vec<LocalClusterDir>> {
         let mut found = Vec::new();
         for namespace in subdirectories(&self.0)? {
-            for name in subdirectories(&self.0.join(&namespace))? {
+            let names = match subdirectories(&self.0.join(&namespace)) {
+                // Such as `lost+found`, if the directory is a mounted volume.
+                Err(error) if is_permission_denied(&error) => continue,
+                names => names?,
+            };
+            for name in names {
                 let directory = self.cluster(&namespace, &name);
                 if directory.manifest().exists() {
                     found.push(directory);
@@ -79,10 +84,21 @@ impl LocalClustersRootDir {
     pub(crate) fn networks(&self) -> Result<BTreeSet<LocalClusterLoopbackNetwork>> {
         let mut networks = BTreeSet::new();
         for cluster in self.clusters()? {
-            networks.extend(cluster.addresses()?.map(|addresses| addresses.network));
+            let addresses = cluster.addresses().with_context(|| {
+                let title = cluster.title();
+                format!(
+                    "cannot tell which addresses {title} uses: repair its file, or delete its data"
+                )
+            })?;
+            networks.extend(addresses.map(|addresses| addresses.network));
         }
         Ok(networks)
     }
+}
+
+fn is_permission_denied(error: &anyhow::Error) -> bool {
+    let cause = error.downcast_ref::<std::io::Error>();
+    cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::PermissionDenied)
 }
 
 /// The names of the directories in `path`; none if `path` does not exist.
