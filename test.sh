@@ -153,10 +153,10 @@ cost() { # checks counts instead of times, because counts are the same on a busy
   if missing valgrind strace >/dev/null; then
     apt-get install -y -q valgrind strace >/dev/null || { apt-get update -q >/dev/null && apt-get install -y -q valgrind strace >/dev/null; } || return
   fi
-  local bench=$ROCKETCLUSTER_BIN/bench
+  local built=$CARGO_TARGET_DIR/$triple
   result release_broker &&
-    cp "$CARGO_TARGET_DIR/$triple/release/mqbroker" "$ROCKETCLUSTER_BIN/mqnamesrv" "$beside" &&
-    ROCKETCLUSTER_BIN=$beside "$bench" check
+    cp "$built/release/mqbroker" "$built/system/mqnamesrv" "$beside" &&
+    ROCKETCLUSTER_BIN=$beside "$built/system/bench" check
 }
 ready= # whether the clients, e2e and cost stages have what they need; checked once
 with_programs() {
@@ -197,8 +197,11 @@ for stage in "${stages[@]}"; do
       else skip "a disk that fills up" "may not mount a small file system here (needs root, or namespaces for users)"; fi ;;
     clients) # built before with_programs starts the simulations, which take the same lock of cargo
       step "build of the clients' tests" client_suites && with_programs && step "unmodified clients" clients ;;
-    e2e) ! with_programs || step "end to end on Kubernetes" tests/e2e/run.sh ;;
-    cost) ! with_programs || step "instructions and system calls of a send" cost ;;
+    e2e)
+      with_programs || continue
+      if runs cost; then begin cost 0; fi # while Kubernetes starts
+      step "end to end on Kubernetes" tests/e2e/run.sh ;;
+    cost) with_programs && begin cost 0 && step "instructions and system calls of a send" result cost ;;
   esac
 done
 

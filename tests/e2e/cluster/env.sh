@@ -18,6 +18,7 @@ SERVICES=10.96
 PATIENCE=${PATIENCE:-900}               # seconds for a process to serve, on a machine that has much else to do
 PATH=$BIN:$PATH
 export BIN STATE KUBECONFIG=$STATE/pki/admin.conf
+export GOGC=400                         # all of Kubernetes shares a few cores, and has memory to spare
 start() { # name command...: a process in a session of its own, its pid and log kept
   local n=$1; shift
   setsid nohup "$@" >>"$STATE/log/$n.log" 2>&1 </dev/null &

@@ -27,7 +27,7 @@ alive kube-apiserver || start kube-apiserver "$BIN/kube-apiserver" --etcd-server
   --proxy-client-key-file=$P/front-proxy-client.key --service-account-issuer=https://kubernetes.default.svc.cluster.local \
   --service-account-key-file=$P/sa.pub --service-account-signing-key-file=$P/sa.key \
   --authorization-mode=Node,RBAC --enable-admission-plugins=NodeRestriction --enable-aggregator-routing=true \
-  --feature-gates=SizeBasedListCostEstimate=false \
+  --feature-gates=SizeBasedListCostEstimate=false --enable-priority-and-fairness=false \
   --allow-privileged=true --default-not-ready-toleration-seconds=${EVICT:-30} \
   --default-unreachable-toleration-seconds=${EVICT:-30} --v=${V:-1} ${APISERVER_FLAGS:-}
 until_ok $PATIENCE kubectl get --raw /readyz
@@ -36,7 +36,7 @@ alive kube-controller-manager || start kube-controller-manager "$BIN/kube-contro
   --authorization-kubeconfig=$P/controller-manager.conf --use-service-account-credentials=true \
   --service-account-private-key-file=$P/sa.key --root-ca-file=$P/ca.crt --cluster-signing-cert-file=$P/ca.crt \
   --cluster-signing-key-file=$P/ca.key --leader-elect=false --bind-address=127.0.0.1 \
-  --node-monitor-period=2s --node-monitor-grace-period=20s --v=${V:-1} ${CONTROLLER_FLAGS:-}
+  --kube-api-qps=200 --kube-api-burst=400 --node-monitor-period=2s --node-monitor-grace-period=20s --v=${V:-1} ${CONTROLLER_FLAGS:-}
 alive kube-scheduler || start kube-scheduler "$BIN/kube-scheduler" --kubeconfig=$P/scheduler.conf \
   --authentication-kubeconfig=$P/scheduler.conf --authorization-kubeconfig=$P/scheduler.conf \
   --leader-elect=false --bind-address=127.0.0.1 --v=${V:-1}
