@@ -42,7 +42,7 @@ const SCENARIO_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// How many scenarios run at the same time, by the number of cores. They spend most of their time
 /// waiting.
 fn concurrency() -> usize {
-    std::thread::available_parallelism().map_or(1, NonZero::get) + 2
+    std::thread::available_parallelism().map_or(1, NonZero::get) + 1
 }
 
 fn main() -> ExitCode {

@@ -80,8 +80,8 @@ public class Client {
                 report(received.size() >= number ? Set.of() : Set.of((number - received.size()) + " of " + number));
             }
             case "refused" -> {
-                DefaultMQProducer producer = producer();
-                producer.setSendMsgTimeout(60_000); // on a busy machine, the first TLS handshake alone can take the default 3 s
+                // On a busy machine, the first TLS handshake alone can take the default 3 s, with a name server as with a broker.
+                DefaultMQProducer producer = producer(60_000);
                 try {
                     producer.send(new Message(topic, "e2e".getBytes(StandardCharsets.UTF_8)));
                     throw new IllegalStateException("the message was accepted");
@@ -144,11 +144,16 @@ public class Client {
     }
 
     static DefaultMQProducer producer() throws Exception {
+        return producer(3000);
+    }
+
+    static DefaultMQProducer producer(int timeoutMs) throws Exception {
         DefaultMQProducer producer = new DefaultMQProducer("p-" + UUID.randomUUID(), hook());
         producer.setNamesrvAddr(namesrv);
         producer.setInstanceName("producer");
         producer.setPollNameServerInterval(POLL_MS);
-        producer.setSendMsgTimeout(3000);
+        producer.setSendMsgTimeout(timeoutMs);
+        producer.setMqClientApiTimeout(timeoutMs);
         producer.setRetryTimesWhenSendFailed(3);
         producer.start();
         return producer;
