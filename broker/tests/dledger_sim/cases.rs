@@ -1,8 +1,13 @@
 //! Known faults of Raft libraries, and our own guarantees, each as a named test.
 
-use broker_raft::entry::{HardState, RaftEntryLog, RaftMemberDataLossState, RaftMembershipChange};
-use broker_raft::member::{RaftAdminRequestError, RaftRole};
+use broker_raft::entry::{
+    HardState, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog, RaftLogCompactionPoint,
+    RaftMemberDataLossState, RaftMembershipChange,
+};
+use broker_raft::member::{RaftAdminRequestError, RaftMemberError, RaftRole};
+use broker_raft::message::{RaftPeerMessage, RaftPeerMessageType, RaftSnapshotMetadata};
 
+use crate::disk::{frame, frame_len};
 use crate::world::{SimConfig, Simulation};
 
 pub(crate) fn group(voters: u64, sync: bool) -> (Simulation, u64) {
@@ -329,6 +334,72 @@ fn a_member_does_not_start_if_it_cannot_read_its_last_committed_entry() {
     (disk.state, disk.unreadable) = (Some(state.encode()), Some(state.commit));
     drop(disk);
     world.start(leader);
+}
+
+#[test]
+fn a_follower_that_cannot_read_a_term_stops_and_keeps_its_entries() {
+    use RaftPeerMessageType::{Append, Snapshot};
+    // The late message begins with the unreadable entry, or behind it.
+    for (kind, is_behind) in [(Append, false), (Append, true), (Snapshot, false)] {
+        let (mut world, leader) = group(3, true);
+        let follower = others(&world, leader)[0];
+        let disk = world.nodes[&follower].disk.clone();
+        let incarnation = world.member(leader).hard_state().incarnation;
+        let member = world.member(follower);
+        let status = member.status();
+        let (term, previous) = (status.role.term, status.last_index);
+        let message = |kind| RaftPeerMessage {
+            term,
+            from_incarnation: incarnation,
+            ..RaftPeerMessage::new(kind, leader, follower)
+        };
+        let append = |entry: RaftEntryDescriptor| {
+            let message = RaftPeerMessage {
+                index: entry.index - 1,
+                log_term: term,
+                entries: vec![entry],
+                ..message(Append)
+            };
+            let frame = frame(entry.index, term, entry.phy_offset, entry.kind, &[]);
+            (message, frame)
+        };
+        // The follower does not learn that these two are committed.
+        let [first, last] = [previous + 1, previous + 2].map(|index| {
+            let entry = RaftEntryDescriptor {
+                index,
+                term,
+                phy_offset: disk.borrow().place(frame_len(&[]).into()),
+                frame_len: frame_len(&[]),
+                kind: RaftEntryKind::Empty,
+            };
+            let (message, frame) = append(entry);
+            member.step(message, &frame).unwrap();
+            entry
+        });
+        // Only entries that the library no longer has in memory are read from the log.
+        {
+            let mut disk = disk.borrow_mut();
+            (disk.written, disk.flushed) = (last.index, last.index);
+        }
+        member.tick().unwrap();
+        disk.borrow_mut().unreadable_term = Some(first.index);
+
+        let (mut late, mut frames) = append(if is_behind { last } else { first });
+        if kind == Snapshot {
+            (late, frames) = (message(kind), Vec::new());
+            late.snapshot = Some(Box::new(RaftSnapshotMetadata {
+                compaction_point: RaftLogCompactionPoint {
+                    index: first.index,
+                    term,
+                    phy_offset: first.end(),
+                },
+                membership: status.membership,
+            }));
+        }
+        let result = member.step(late, &frames);
+        assert_eq!(member.log().entry(last.index), Some(last), "{kind:?}");
+        assert!(matches!(result, Err(RaftMemberError::Io(_))), "{kind:?}");
+    }
 }
 
 #[test]

@@ -37,6 +37,8 @@ pub(crate) struct SimDisk {
     pub(crate) broken: bool,
     /// The index of an entry whose descriptor cannot be read.
     pub(crate) unreadable: Option<u64>,
+    /// The index of an entry whose term cannot be read.
+    pub(crate) unreadable_term: Option<u64>,
     /// Number of calls since the last check, to find calls that are made too often.
     pub(crate) looked: std::cell::Cell<u64>,
     /// For each index the hash of everything up to it, also before `base`, to compare whole logs.
@@ -195,7 +197,7 @@ impl RaftEntryLog for SimLog {
             return Some(disk.base.term);
         }
         disk.frame(index)
-            .filter(|_| index <= disk.adopted)
+            .filter(|_| index <= disk.adopted && disk.unreadable_term != Some(index))
             .map(|(d, _)| d.term)
     }
 

@@ -92,7 +92,8 @@ pub trait RaftEntryLog {
     fn last_index(&self) -> u64;
 
     /// Term of an entry in `base().index ..= last_index()`. The library asks often, so
-    /// implementations answer from memory; terms come in long runs.
+    /// implementations answer from memory where they can; terms come in long runs. `None` also if
+    /// it cannot be read.
     fn term(&self, index: u64) -> Option<u64>;
 
     /// The entry at this index, if it is in the log and can be read.

@@ -517,10 +517,12 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         if m.to == self.id && m.from != self.id && m.to_incarnation > self.session() {
             self.bump_session(m.to_incarnation)?;
         }
+        // Earlier failures have only delayed something.
+        let _ = self.raw_node.store().take_read_error();
         if !self.admit(&mut m, frames) {
             return Ok(());
         }
-        if m.kind == RaftPeerMessageType::Append && self.contradicts(&m) {
+        if m.kind == RaftPeerMessageType::Append && self.contradicts(&m)? {
             return Err(RaftMemberError::State(
                 "this member has committed entries that its group does not have, as after a restore from another backup: \
                  empty its volume, and it copies the group's log",
@@ -560,7 +562,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                     || m.kind == RaftPeerMessageType::Append;
                 let (from, term, all_voted) = (m.from, m.term, m.elected_unanimously);
                 let snapshot = m.snapshot.take();
+                let compares_logs = (m.kind == RaftPeerMessageType::Append || snapshot.is_some())
+                    && term >= self.raw_node.raft.term;
                 self.step_raft(to_raft(m, &staged, snapshot.as_deref()))?;
+                if compares_logs {
+                    // After a failed read the library would drop acknowledged entries.
+                    self.raw_node.store().take_read_error()?;
+                }
                 if heard && all_voted && term == self.raw_node.raft.term {
                     self.unanimous_election_term = Some(term);
                 }

@@ -1,6 +1,7 @@
 //! The log in the form that the library expects: entries with data of their own, which weigh what
 //! their frames weigh.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io;
 
@@ -61,6 +62,8 @@ pub(super) struct RaftStorage<L> {
     pub(super) hard_state: HardState,
     /// Indices of membership changes that are in the log and not applied.
     pub(super) unapplied_conf_change_indices: BTreeSet<u64>,
+    /// An entry whose term could not be read since [`Self::take_read_error`].
+    unreadable_term_index: Cell<Option<u64>>,
 }
 
 impl<L: RaftEntryLog> RaftStorage<L> {
@@ -76,7 +79,17 @@ impl<L: RaftEntryLog> RaftStorage<L> {
             log,
             hard_state,
             unapplied_conf_change_indices: membership_indices,
+            unreadable_term_index: Cell::new(None),
         })
+    }
+
+    /// Fails if a read of a term has failed since the last call. The library takes such an entry
+    /// for one of another term (`RaftLog::match_term`).
+    pub(super) fn take_read_error(&self) -> io::Result<()> {
+        match self.unreadable_term_index.take() {
+            Some(index) => Err(io::Error::other(UnreadableRaftEntryError(index))),
+            None => Ok(()),
+        }
     }
 
     /// An entry that the library only inspects: index, term and type, which are known even if the
@@ -152,9 +165,12 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
         if index < self.log.base().index {
             return Err(Error::Store(StorageError::Compacted));
         }
-        self.log
-            .term(index)
-            .ok_or(Error::Store(StorageError::Unavailable))
+        let term = self.log.term(index);
+        // Retention may have just deleted the entry.
+        if term.is_none() && (self.log.base().index..=self.log.last_index()).contains(&index) {
+            self.unreadable_term_index.set(Some(index));
+        }
+        term.ok_or(Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> raft::Result<u64> {

@@ -1,5 +1,6 @@
 //! The CommitLog as the Raft log of the group, and the file of the member's state.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,9 +13,10 @@ use broker_raft::entry::{
     RaftLogCompactionPoint,
 };
 use broker_raft::gate::{RaftProposalIndexAssigner, RaftProposalRejection};
+use remoting::LogThrottle;
 use store::{
     DoubleBufferedFile, FRAME_HEADER, LastShutdown, MessageStore, PutError, RaftEntryId,
-    RaftFrameAppendHook, RaftFrameHeader,
+    RaftFrameAppendHook, RaftFrameHeader, StoreError,
 };
 use tokio::time::Instant;
 
@@ -47,6 +49,7 @@ pub struct RaftCommitLog {
     unpersisted_ends_by_index: VecDeque<(u64, u64)>,
     /// While there is no room: the time of the last wait for it.
     last_waited_for_space_at: Option<Instant>,
+    read_error_throttle: RefCell<LogThrottle>,
 }
 
 impl RaftCommitLog {
@@ -63,6 +66,19 @@ impl RaftCommitLog {
             sync_flush,
             unpersisted_ends_by_index: VecDeque::new(),
             last_waited_for_space_at: None,
+            read_error_throttle: RefCell::default(),
+        })
+    }
+
+    /// The member learns only that an entry cannot be read, so the cause is logged here.
+    fn ok_or_log<T>(&self, index: u64, read: Result<Option<T>, StoreError>) -> Option<T> {
+        read.unwrap_or_else(|error| {
+            let error = format!("{:#}", anyhow::Error::new(error));
+            let mut throttle = self.read_error_throttle.borrow_mut();
+            if throttle.record_failure(Instant::now(), &error) {
+                tracing::error!(index, error, "cannot read an entry of the Raft log");
+            }
+            None
         })
     }
 
@@ -114,14 +130,14 @@ impl RaftEntryLog for RaftCommitLog {
         if index > self.last_index {
             return None;
         }
-        self.store.entry_term(index).ok().flatten()
+        self.ok_or_log(index, self.store.entry_term(index))
     }
 
     fn entry(&self, index: u64) -> Option<RaftEntryDescriptor> {
         if index > self.last_index {
             return None;
         }
-        let frame = self.store.frame(index).ok().flatten()?;
+        let frame = self.ok_or_log(index, self.store.frame(index))?;
         Some(RaftEntryDescriptor {
             index: frame.index,
             term: frame.term,

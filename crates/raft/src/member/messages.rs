@@ -1,8 +1,10 @@
 //! Messages between members: checks of incoming ones, and conversion from and to the library's
 //! type.
 
-use raft::SnapshotStatus;
+use std::io;
+
 use raft::eraftpb::{Entry, Message, MessageType};
+use raft::{SnapshotStatus, Storage as _};
 
 use super::{APPEND_BYTES, RaftMember};
 use crate::entry::{
@@ -103,12 +105,18 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Whether a leader lacks an entry that is committed here. No correct group has such a leader.
     /// The library would not notice, and tell the leader that the logs are equal up to there.
-    pub(super) fn contradicts(&self, m: &RaftPeerMessage) -> bool {
-        let raft = &self.raw_node.raft;
-        let term = self.log().term(m.index);
-        m.term >= raft.term
-            && m.index <= raft.raft_log.committed
-            && term.is_some_and(|term| term != m.log_term)
+    ///
+    /// # Errors
+    ///
+    /// If the term of the entry before the new ones cannot be read.
+    pub(super) fn contradicts(&self, m: &RaftPeerMessage) -> io::Result<bool> {
+        let (raft, store) = (&self.raw_node.raft, self.raw_node.store());
+        if m.term < raft.term {
+            return Ok(false);
+        }
+        let differs = store.term(m.index).is_ok_and(|term| term != m.log_term);
+        store.take_read_error()?;
+        Ok(differs && m.index <= raft.raft_log.committed)
     }
 
     /// Sends a message of the library as one of ours. Entries become descriptors, which say where
