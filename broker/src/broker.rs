@@ -216,7 +216,9 @@ impl Broker {
             .map_err(BrokerStartError::ReplicaStateFiles)
             .and_then(|()| {
                 let (access, ha_port) = ((tls, acl), replication.port());
-                build(settings, access, clock, store, listen_address, ha_port)
+                let addresses = (listen_address, ha_port);
+                let on_damage = OnDamagedStateLog::UseFiles;
+                build(settings, access, clock, store, addresses, on_damage)
             });
         let built = built.and_then(|(state, registration)| {
             let failover = ha::ControllerModeFailoverService::prepare(&state)
@@ -556,7 +558,7 @@ impl std::fmt::Debug for Broker {
 ///
 /// # Errors
 ///
-/// As a start, or if a file cannot be written.
+/// As a start, or if a state record is damaged or a file cannot be written.
 pub(crate) fn export_metadata(settings: BrokerSettings) -> Result<(), BrokerStartError> {
     let access = (settings.tls()?, None);
     let address = SocketAddr::new(settings.bind_address, settings.raw_config.listen_port);
@@ -565,7 +567,8 @@ pub(crate) fn export_metadata(settings: BrokerSettings) -> Result<(), BrokerStar
     let export = || {
         let recorded = ha::ReplicaStateFiles::new(&settings).record_power_loss(&store);
         recorded.map_err(BrokerStartError::ReplicaStateFiles)?;
-        let (state, _) = build(settings, access, clock, Arc::clone(&store), address, 0)?;
+        let (store, on_damage) = (Arc::clone(&store), OnDamagedStateLog::Fail);
+        let (state, _) = build(settings, access, clock, store, (address, 0), on_damage)?;
         state.metadata.topics.persist();
         state.metadata.groups.persist();
         crate::state_log::export(&state);
@@ -667,14 +670,22 @@ fn watermark_moved(state: &Arc<BrokerState>, marks: &CommitLogWatermarks) {
     state.watermark_moved(marks, elsewhere);
 }
 
+/// What [`build`] does if a state record is missing or damaged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnDamagedStateLog {
+    /// Goes on with the JSON files, which may lack the last changes.
+    UseFiles,
+    Fail,
+}
+
 /// Creates the shared state from the opened store and the files in `config`.
 pub(crate) fn build(
     settings: BrokerSettings,
     (tls, acl): (Arc<TlsContext>, Option<Arc<PlainAclManager>>),
     clock: Arc<dyn Clock>,
     store: Arc<MessageStore>,
-    listen_address: SocketAddr,
-    ha_port: u16,
+    (listen_address, ha_port): (SocketAddr, u16),
+    on_damage: OnDamagedStateLog,
 ) -> Result<
     (
         Arc<BrokerState>,
@@ -791,7 +802,7 @@ pub(crate) fn build(
         Arc::new(timers),
     );
     system_queues::load_state_queue(&state.store)?;
-    load_state_log(&state, unlogged)?;
+    load_state_log(&state, unlogged, on_damage)?;
     system_queues::load_service_queues(&state.store)?;
     Ok((Arc::new(state), pending))
 }
@@ -813,6 +824,7 @@ fn start_config_writer(store: &MessageStore) -> Result<ConfigFileWriter, BrokerS
 fn load_state_log(
     state: &BrokerState,
     unlogged: Arc<UnloggedMetadataChanges>,
+    on_damage: OnDamagedStateLog,
 ) -> Result<(), BrokerStartError> {
     let (schedule, timers) = (
         Arc::downgrade(&state.schedule),
@@ -828,7 +840,7 @@ fn load_state_log(
     }));
     let (log, tables) = (&state.state_log, &state.metadata);
     let catch_up = || match log.catch_up() {
-        Err(error @ StateLogRecordError::Damaged) => {
+        Err(error @ StateLogRecordError::Damaged) if on_damage == OnDamagedStateLog::UseFiles => {
             tracing::error!(%error, "topics, groups and offsets are read from their files");
             Ok(())
         }

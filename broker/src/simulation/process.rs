@@ -218,7 +218,8 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
     };
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     let _inside = environment.runtime.enter();
-    let built = broker::build(settings, access, clock, store, address, port + 1);
+    let (addresses, on_damage) = ((address, port + 1), broker::OnDamagedStateLog::UseFiles);
+    let built = broker::build(settings, access, clock, store, addresses, on_damage);
     let (state, registration) = built.unwrap();
     // The name servers know every change at once.
     registration

@@ -4,10 +4,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 
+use broker_core::metadata::topic::STATE_TOPIC;
 use harness::{RecordingClient, TIMEOUT, eventually, free_port};
 use remoting::client::RemotingClient;
 use rustix::process::{Pid, Signal, kill_process};
+use store::{MessageStore, PutMessage, StoreConfig, SystemClock, TagsCode};
 
 use crate::common::load::{LoadGenerator, check, message, place, read_all};
 use crate::common::process::BrokerProcess;
@@ -163,4 +166,33 @@ async fn the_files_have_all_confirmed_changes_after_a_stop_or_an_export() {
     read()
         .iter()
         .for_each(|text| assert!(text.contains("killed-2")));
+
+    append_damaged_state_record(&dir.path().join("store"));
+    let refused = export();
+    let error = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success(), "{refused:?}");
+    assert!(error.contains("missing or damaged"), "{error}");
+}
+
+fn append_damaged_state_record(root: &Path) {
+    let store = MessageStore::open(StoreConfig::new(root), Arc::new(SystemClock)).unwrap();
+    let host = "127.0.0.1:10911".parse().unwrap();
+    let record = PutMessage {
+        queue: &store.queue(STATE_TOPIC, 0).unwrap(),
+        flag: 0,
+        sys_flag: 0,
+        born_timestamp: 0,
+        born_host: host,
+        store_host: host,
+        reconsume_times: 0,
+        prepared_transaction_offset: 0,
+        body: b"\0",
+        properties: b"",
+        tags_code: TagsCode::Hash(0),
+        unique_key: "",
+        keys: "",
+    };
+    store.append(&[record]).unwrap();
+    store.drive_blocking();
+    store.shutdown();
 }
