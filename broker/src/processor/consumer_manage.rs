@@ -89,7 +89,7 @@ pub(crate) fn query_consumer_offset(
     if broker.metadata.offsets.is_unchecked(topic, queue_id) {
         // Opening the queue checks whether the stored offset is beyond the queue's end, and
         // corrects it.
-        let _ = broker.store.find_queue(topic, queue_id);
+        broker.store.try_find_queue(topic, queue_id)?;
     }
     if broker.metadata_sync.is_initial_copy() {
         let remark = "service not available now: this broker is still copying its master's offsets";

@@ -626,17 +626,18 @@ impl MessageStore {
     ///
     /// # Errors
     ///
-    /// If a file cannot be read now.
+    /// If a file cannot be read now. The other queues are loaded all the same.
     pub fn load_queues(
         &self,
         topics: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> Result<(), ReadError> {
+        let mut result = Ok(());
         for topic in topics {
             for queue_id in self.queues_of(topic.as_ref()) {
-                self.try_find_queue(topic.as_ref(), queue_id)?;
+                result = result.and(self.try_find_queue(topic.as_ref(), queue_id).map(drop));
             }
         }
-        Ok(())
+        result
     }
 
     /// The offset that the next record will get, or 0 if the queue does not exist. Returns `None`

@@ -57,8 +57,30 @@ async fn offsets_beyond_an_empty_log_lose_no_message() {
     broker.shutdown().await;
 }
 
-/// The same for messages with a delivery time. Their progress is in `timers/` and, for Apache's
-/// broker, in `config/`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_offset_beyond_a_queue_is_not_told_while_the_queue_cannot_be_read() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start_broker(small_config(directory.path())).await;
+    send(&TestClient::of(&broker), "", b"only").await;
+    broker.shutdown().await;
+    let offsets = r#"{"offsetTable":{"T@G":{0:100}}}"#;
+    write_config(directory.path(), "consumerOffset.json", offsets);
+
+    let broker = start_broker(small_config(directory.path())).await;
+    let client = TestClient::of(&broker);
+    let queue = directory.path().join("consumequeue/T/0");
+    let moved = directory.path().join("moved");
+    fs::rename(&queue, &moved).unwrap();
+    std::os::unix::fs::symlink(&queue, &queue).unwrap();
+    assert_ne!(committed(&client, "T").await.as_deref(), Some("100"));
+    fs::remove_file(&queue).unwrap();
+    fs::rename(&moved, &queue).unwrap();
+    assert_eq!(committed(&client, "T").await.as_deref(), Some("1"));
+    broker.shutdown().await;
+}
+
+/// Like `offsets_beyond_an_empty_log_lose_no_message`, for messages with a delivery time. Their
+/// progress is in `timers/` and, for Apache's broker, in `config/`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timer_progress_beyond_an_empty_log_loses_no_message() {
     let directory = tempfile::tempdir().unwrap();

@@ -1140,6 +1140,7 @@ impl TimerMessageService {
         for (record, (position, _)) in records.into_iter().zip(&places) {
             let Some(record) = record.and_then(|at| MessageRecordView::parse(&bytes[at]).ok())
             else {
+                tracing::error!(position, "a timer message is gone from the log");
                 continue;
             };
             let mut properties = record.properties.to_vec();
