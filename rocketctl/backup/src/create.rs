@@ -428,7 +428,14 @@ fn state(
 ) -> Result<(BTreeMap<String, Vec<u8>>, DurableCommitLogRange), BackupError> {
     let mut files = BTreeMap::new();
     add_files(root, &mut files)?;
-    if let Some(users) = files.remove(USERS_FILE).and_then(without_logged_passwords) {
+    // The broker, too, starts with the `.bak` if the file is missing, empty or damaged.
+    let path = root.join(USERS_FILE);
+    let previous = read(&path.with_extension("json.bak"))?;
+    let mut versions = Vec::from_iter(files.remove(USERS_FILE).into_iter().chain(previous));
+    versions.retain(|text| !text.trim_ascii().is_empty());
+    if !versions.is_empty() {
+        let users = versions.into_iter().find_map(without_logged_passwords);
+        let users = users.ok_or(BackupError::DamagedUsers { path })?;
         files.insert(USERS_FILE.to_owned(), users);
     }
     // A member says once a second how far its log can be saved. The log must contain what the

@@ -30,6 +30,10 @@ pub enum BackupError {
         "{one} and {other} are backups of one broker group, but of different logs: move the one away that you do not want"
     )]
     AmbiguousLogs { one: String, other: String },
+    #[error(
+        "{path} is damaged, and there is no .bak that can be read: change a user, so that the running broker writes it again, or put back a copy"
+    )]
+    DamagedUsers { path: PathBuf },
     #[error("old log files are deleted faster than they can be read")]
     Overtaken,
     #[error("{url} contains no backup")]

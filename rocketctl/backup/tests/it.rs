@@ -154,6 +154,31 @@ impl BackupFixture {
 }
 
 #[tokio::test]
+async fn a_damaged_file_of_users_is_not_left_out() {
+    let mut rig = BackupFixture::new();
+    rig.send(1);
+    let config = rig.dir.path().join("store/config");
+    // The broker creates an empty file before it writes the first users.
+    fs::write(config.join("users.json"), "").unwrap();
+    rig.back_up(1).await;
+    fs::write(config.join("users.json"), r#"{"users": [{"#).unwrap();
+    let refused = rig.source.back_up(&rig.objects, 2).await;
+    assert!(matches!(refused, Err(BackupError::DamagedUsers { .. })));
+
+    let previous = r#"{"passwordLocation": "fileAndLog", "users": [{"username": "app", "password": "secret"}]}"#;
+    fs::write(config.join("users.json.bak"), previous).unwrap();
+    for (time, is_missing) in [(3, false), (4, true)] {
+        if is_missing {
+            fs::remove_file(config.join("users.json")).unwrap();
+        }
+        rig.back_up(time).await;
+        rig.restore(None).await.unwrap();
+        let users = fs::read_to_string(rig.dir.path().join("restored/config/users.json")).unwrap();
+        assert!(users.contains("app") && !users.contains("secret"));
+    }
+}
+
+#[tokio::test]
 async fn each_backup_adds_what_is_new_and_serves_its_own_time() {
     let mut rig = BackupFixture::new();
     assert!(matches!(

@@ -272,7 +272,13 @@ impl SharedBackupAgentState {
         BackupAgentReport {
             overdue: self.status.lock().overdue(now_ms()),
             drill: self.drills.as_ref().and_then(RestoreDrillScheduler::last),
-            restored_at: pod::restored_at(&self.store_root),
+            restored_at: pod::restored_at(&self.store_root).unwrap_or_else(|error| {
+                eprintln!(
+                    "{}  cannot read the time of the restore: {error}",
+                    time(now_ms())
+                );
+                None
+            }),
         }
     }
 

@@ -251,9 +251,11 @@ async fn backup_with_log(
 }
 
 /// When this store was filled from a backup, in milliseconds since 1970.
-pub(super) fn restored_at(store: &Path) -> Option<i64> {
-    let text = fs::read_to_string(store.with_extension(RESTORED_EXTENSION));
-    text.ok()?.parse().ok()
+pub(super) fn restored_at(store: &Path) -> io::Result<Option<i64>> {
+    match fs::read_to_string(store.with_extension(RESTORED_EXTENSION)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        text => text?.parse().map(Some).map_err(io::Error::other),
+    }
 }
 
 /// Whether anything is in the log of a store, synced or not. A file that a broker has only
