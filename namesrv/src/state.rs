@@ -268,7 +268,8 @@ impl NamesrvState {
         };
         let path = next.config_store_path.clone();
         let stored = read_if_exists(&path).and_then(|old| {
-            write_atomically(&path, next.to_file(&old.unwrap_or_default()).as_bytes())
+            let text = next.to_file(&old.unwrap_or_default());
+            write_atomically(&path, text.map_err(std::io::Error::other)?.as_bytes())
         });
         self.config.store(Arc::new(next));
         let mut remarks: Vec<String> = warnings.iter().map(ToString::to_string).collect();

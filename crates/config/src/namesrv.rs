@@ -10,7 +10,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use crate::key::{ConfigKeyDefinition, ConfigKeyMutability, ConfigValue, RedactedString, keys};
-use crate::properties::{self, Properties};
+use crate::properties::{self, Properties, PropertiesParseError};
 
 /// Upstream's thread-pool and socket-buffer keys. They are accepted without a warning, because many
 /// existing files contain them, but they have no effect.
@@ -358,14 +358,19 @@ impl NamesrvConfig {
 
     /// The file that request 318 writes in place of `old`. Secrets stay as they are there, so one
     /// from the environment is never written.
-    pub fn to_file(&self, old: &[u8]) -> String {
-        let old = Properties::parse(old).ok();
+    ///
+    /// # Errors
+    ///
+    /// If `old` cannot be parsed, because its secrets would be lost.
+    pub fn to_file(&self, old: &[u8]) -> Result<String, PropertiesParseError> {
+        let old = Properties::parse(old)?;
         let mut entries: BTreeMap<_, _> = self.entries().into_iter().collect();
         for key in SECRET_KEYS {
-            let written = old.as_ref().and_then(|old| old.get(key));
-            entries.insert(key, written.unwrap_or_default().to_owned());
+            entries.insert(key, old.get(key).unwrap_or_default().to_owned());
         }
-        properties::write(entries.iter().map(|(k, v)| (*k, v.as_str())))
+        Ok(properties::write(
+            entries.iter().map(|(k, v)| (*k, v.as_str())),
+        ))
     }
 }
 
@@ -506,7 +511,10 @@ mod tests {
         let other = &config.other_inner_client_authentication_credentials;
         assert_eq!(other.0, "from-variable");
         assert!(!format!("{config:?}{}", config.to_properties()).contains("from-"));
-        let written = Properties::parse(config.to_file(file.as_bytes()).as_bytes()).unwrap();
+        let malformed = format!("{file}\nkey=\\u12");
+        assert_eq!(config.to_file(malformed.as_bytes()).unwrap_err().line, 2);
+        let written = config.to_file(file.as_bytes()).unwrap();
+        let written = Properties::parse(written.as_bytes()).unwrap();
         assert_eq!(
             SECRET_KEYS.map(|key| written.get(key)),
             [Some("from-file"), Some("")]
