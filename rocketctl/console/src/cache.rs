@@ -583,8 +583,8 @@ impl AdminResponseCacheReader {
         known.get(self, address, &subject, DETAIL_TTL, ask).await
     }
 
-    /// The groups that consume a topic.
-    pub(crate) async fn groups_of(&self, topic: &str) -> BTreeSet<String> {
+    /// The groups that consume a topic, and whether all masters have told theirs.
+    pub(crate) async fn groups_of(&self, topic: &str) -> (BTreeSet<String>, bool) {
         let masters = self.masters().await.unwrap_or_default();
         let asked = masters.iter().map(|(_, address)| {
             let (broker, name) = (address.clone(), topic.to_owned());
@@ -596,11 +596,11 @@ impl AdminResponseCacheReader {
                 .get(self, address, topic, LONG_TTL, ask)
         });
         let known = join_all(asked).await;
-        known
-            .iter()
+        let is_complete = !known.is_empty() && known.iter().all(|known| known.value.is_some());
+        let groups = (known.iter())
             .filter_map(|known| known.value.as_ref())
-            .flat_map(|groups| groups.iter().cloned())
-            .collect()
+            .flat_map(|groups| groups.iter().cloned());
+        (groups.collect(), is_complete)
     }
 
     /// The names of all groups, and the brokers that have not answered.

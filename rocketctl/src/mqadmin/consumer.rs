@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use admin::{consumer_lag, select_broker_addr};
+use admin::{AdminError, consumer_lag, select_broker_addr};
 use anyhow::{Context, Result, bail};
 use protocol::body::{
     Connection, ConsumeStats, ConsumeType, ConsumerConnection, ConsumerRunningInfo, MessageModel,
@@ -508,7 +508,7 @@ async fn queue_owners(
 ) -> Result<BTreeMap<MessageQueue, String>> {
     let mut readers = BTreeMap::new();
     // A group that is offline has no consumers.
-    let Ok(connection) = connection(call, group).await else {
+    let Some(connection) = connection_if_online(call, group).await? else {
         return Ok(readers);
     };
     for member in connection.connection_set {
@@ -535,7 +535,7 @@ async fn groups(call: MqadminCommandContext) -> Result<()> {
             .group_stats(group, None)
             .await?
             .unwrap_or_default();
-        let connection = connection(&call, group).await.ok();
+        let connection = connection_if_online(&call, group).await?;
         let (mut kind, mut model) = ("", "");
         let mut version = "OFFLINE".to_owned();
         if let Some(connection) = &connection {
@@ -597,6 +597,20 @@ pub(super) async fn connection(
         }
     }
     bail!("the consumer group {group} is offline")
+}
+
+/// Like [`connection`], but `None` if the group is offline or no broker knows it.
+pub(super) async fn connection_if_online(
+    call: &MqadminCommandContext,
+    group: &str,
+) -> Result<Option<ConsumerConnection>> {
+    match connection(call, group).await {
+        Ok(found) => Ok(Some(found)),
+        Err(error) => match error.downcast_ref() {
+            Some(AdminError::TopicNotFound(_)) | None => Ok(None),
+            Some(_) => Err(error),
+        },
+    }
 }
 
 /// The report of a consumer about itself. Any broker that the consumer is connected to can forward

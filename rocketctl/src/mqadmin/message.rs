@@ -12,7 +12,7 @@ use protocol::header::PullMessageResponseHeader;
 use protocol::message::property;
 use serde_json::{Value, json};
 
-use super::consumer::{connection, running_info};
+use super::consumer::{connection_if_online, running_info};
 use super::java::{self, MqadminTable, MqadminTableLayout};
 use super::produce::MqadminProducer;
 use super::topic::groups_of;
@@ -212,13 +212,13 @@ async fn track(
     message: &MessageExt,
     group: &str,
 ) -> (&'static str, Option<String>) {
-    let Ok(members) = connection(call, group).await else {
-        return (
-            "NOT_ONLINE",
-            Some(format!(
-                "CODE:206 DESC:the consumer group[{group}] not online"
-            )),
-        );
+    let members = match connection_if_online(call, group).await {
+        Ok(Some(members)) => members,
+        Ok(None) => {
+            let reason = format!("CODE:206 DESC:the consumer group[{group}] not online");
+            return ("NOT_ONLINE", Some(reason));
+        }
+        Err(error) => return ("UNKNOWN", Some(format!("{error:#}"))),
     };
     if members.consume_type == ConsumeType::ConsumeActively {
         return ("PULL", None);

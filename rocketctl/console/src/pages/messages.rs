@@ -259,6 +259,7 @@ pub(crate) struct MessageDetailPage {
     pub(crate) properties: BTreeMap<String, String>,
     pub(crate) body: RenderedMessageBody,
     pub(crate) groups: Vec<MessageTrack>,
+    pub(crate) knows_all_groups: bool,
 }
 
 /// Whether a group has consumed the message.

@@ -51,6 +51,7 @@ pub(crate) struct TopicDetailPage {
     pub(crate) brokers: Vec<TopicBrokerRow>,
     pub(crate) queues: Vec<TopicQueueRow>,
     pub(crate) groups: Vec<String>,
+    pub(crate) knows_all_groups: bool,
     /// The group whose backlog is shown.
     pub(crate) group: Option<String>,
     /// A queue that gets far more than the others.

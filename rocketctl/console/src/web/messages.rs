@@ -292,7 +292,7 @@ pub(super) async fn detail(
     };
     let broker = &place.1;
     let address = select_broker_addr(&route, broker).unwrap_or_default();
-    let groups = cache.groups_of(&message.topic).await;
+    let (groups, knows_all_groups) = cache.groups_of(&message.topic).await;
     let groups = groups.iter().take(MAX_GROUPS).map(async |group| {
         let (members, progress) = futures::join!(
             cache.members(&address, group, LIST_TTL),
@@ -310,6 +310,7 @@ pub(super) async fn detail(
     });
     let page = messages::MessageDetailPage {
         groups: join_all(groups).await,
+        knows_all_groups,
         row: messages::row(broker, &message),
         offset_id: message.msg_id.clone(),
         physical_offset: message.physical_offset,

@@ -132,7 +132,7 @@ async fn page(
             config: config.and_then(|config| (*config).clone()),
         }
     }));
-    let (stats, configs, groups) = futures::join!(
+    let (stats, configs, (groups, knows_all_groups)) = futures::join!(
         stats(cache, &route, name, DETAIL_TTL),
         configs,
         cache.groups_of(name)
@@ -170,6 +170,7 @@ async fn page(
         brokers: configs,
         queues,
         groups: groups.into_iter().collect(),
+        knows_all_groups,
         group,
         sendable: kind == TopicKind::Normal,
         lite,
