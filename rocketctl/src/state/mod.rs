@@ -10,7 +10,7 @@ pub(crate) mod secrets;
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -64,11 +64,13 @@ impl LocalClustersRootDir {
     /// All clusters that were started and not deleted.
     pub(crate) fn clusters(&self) -> Result<Vec<LocalClusterDir>> {
         let mut found = Vec::new();
-        for namespace in subdirectories(&self.0)? {
-            let names = match subdirectories(&self.0.join(&namespace)) {
+        let cannot_read = |path: &Path| format!("cannot read {}", path.display());
+        for namespace in subdirectories(&self.0).with_context(|| cannot_read(&self.0))? {
+            let path = self.0.join(&namespace);
+            let names = match subdirectories(&path) {
                 // Such as `lost+found`, if the directory is a mounted volume.
-                Err(error) if is_permission_denied(&error) => continue,
-                names => names?,
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => continue,
+                names => names.with_context(|| cannot_read(&path))?,
             };
             for name in names {
                 let directory = self.cluster(&namespace, &name);
@@ -96,21 +98,15 @@ impl LocalClustersRootDir {
     }
 }
 
-fn is_permission_denied(error: &anyhow::Error) -> bool {
-    let cause = error.downcast_ref::<std::io::Error>();
-    cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::PermissionDenied)
-}
-
 /// The names of the directories in `path`; none if `path` does not exist.
-fn subdirectories(path: &Path) -> Result<BTreeSet<String>> {
-    let context = || format!("cannot read {}", path.display());
+fn subdirectories(path: &Path) -> io::Result<BTreeSet<String>> {
     let entries = match std::fs::read_dir(path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        entries => entries.with_context(context)?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
+        entries => entries?,
     };
     let mut names = BTreeSet::new();
     for entry in entries {
-        let entry = entry.with_context(context)?;
+        let entry = entry?;
         if entry.path().is_dir() {
             names.extend(entry.file_name().into_string());
         }
@@ -216,7 +212,7 @@ impl LocalClusterDir {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .map(Some)
                 .with_context(|| format!("{} is damaged", path.display())),
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(e) => Err(e).with_context(|| format!("cannot read {}", path.display())),
         }
     }
@@ -233,7 +229,7 @@ impl LocalClusterDir {
 }
 
 /// Nobody else on this computer can read the new file, which may have a password.
-pub(crate) fn replace(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         std::fs::create_dir_all(directory)?;
     }

@@ -259,7 +259,10 @@ pub(crate) fn removed_users(
     known: &BTreeSet<String>,
 ) -> Result<BTreeMap<String, String>> {
     let mut users = BTreeMap::new();
-    for name in super::subdirectories(&cluster.join("secrets"))?.difference(known) {
+    let secrets = cluster.join("secrets");
+    let names = super::subdirectories(&secrets)
+        .with_context(|| format!("cannot read {}", secrets.display()))?;
+    for name in names.difference(known) {
         let path = secret_dir(cluster, name).join(security::USERNAME);
         match std::fs::read_to_string(&path) {
             // A Secret with a certificate has no user.
