@@ -1,6 +1,7 @@
 //! A cluster takes over from two masters of Apache RocketMQ 4.9.7 while messages flow.
 
 use anyhow::{Context as _, Result, ensure};
+use harness::jvm::{LOG_CONFIGS, NO_LOGGING, REFLECTION_OPTIONS, SERVER_OPTIONS};
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::api::{MigrationStep, RocketCluster};
 use protocol::body::TopicConfig;
@@ -17,21 +18,16 @@ const TOPIC: &str = "orders";
 
 /// Apache's name server and masters in one pod, and the Service `old` of the name server.
 fn old_cluster(space: &TestNamespace) -> Value {
-    let quiet = r#"<configuration><root level="OFF"/></configuration>"#;
-    let mut files = json!({"logback_namesrv.xml": quiet, "logback_broker.xml": quiet});
+    let mut files = Value::from_iter(LOG_CONFIGS.map(|name| (name, NO_LOGGING)));
     let container = |name: &str, arguments: &[&str]| {
+        let paths = ["-Drocketmq.home.dir=/rocketmq", "-cp", "/java/servers/*"];
         let java = [
-            "/jre/bin/java",
-            "--add-opens=java.base/java.nio=ALL-UNNAMED",
-            "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED",
-            "--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED",
-            "-XX:MaxDirectMemorySize=1g",
-            // Otherwise most of the start is spent on RSA keys for self-signed certificates.
-            "-Dtls.server.mode=disabled",
-            "-Drocketmq.home.dir=/rocketmq",
-            "-cp",
-            "/java/servers/*",
-        ];
+            &["/jre/bin/java"],
+            REFLECTION_OPTIONS,
+            SERVER_OPTIONS,
+            &paths,
+        ]
+        .concat();
         json!({
             "name": name, "image": format!("{}/clients:dev", space.world.repository), "imagePullPolicy": "IfNotPresent",
             "command": java, "args": arguments, "resources": {"requests": {"cpu": "100m"}},

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use admin::AdminClient;
+use harness::jvm::{LOG_CONFIGS, NO_LOGGING, REFLECTION_OPTIONS, SERVER_OPTIONS};
 use harness::{free_port, name_server_config};
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::body::{ConsumerOffsetSerializeWrapper, SubscriptionGroupConfig};
@@ -28,22 +29,11 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 const ANSWER: Duration = Duration::from_secs(60);
 
 const JVM: &[&str] = &[
-    "--add-opens=java.base/java.nio=ALL-UNNAMED",
-    "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED",
-    "--add-opens=java.base/java.lang=ALL-UNNAMED",
-    "--add-opens=java.base/java.util=ALL-UNNAMED",
-    "--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED",
-    "-Dio.netty.tryReflectionSetAccessible=true",
-    // Otherwise most of a server's start is spent on RSA keys for self-signed certificates.
-    "-Dtls.server.mode=disabled",
     "-XX:+UseSerialGC",
     "-XX:TieredStopAtLevel=1",
     "-Xms64m",
     "-Xmx384m",
-    "-XX:MaxDirectMemorySize=512m",
 ];
-/// Without these files the programs of 4.9 log to the terminal, or not at all.
-const LOG_CONFIGS: &[&str] = &["logback_broker.xml", "logback_tools.xml"];
 /// Each flush of the timer wheel of 5.x compares 37 MiB byte by byte, which takes a third of a core
 /// at the default interval. So Apache's broker stops with a stale wheel, as it may on a busy machine.
 pub(crate) const RARE_TIMER_FLUSH: &str = "timerFlushIntervalMs=600000";
@@ -63,8 +53,7 @@ impl MixedCluster {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("conf")).unwrap();
         for file in LOG_CONFIGS {
-            let silent = "<configuration><root level=\"OFF\"/></configuration>\n";
-            fs::write(directory.path().join("conf").join(file), silent).unwrap();
+            fs::write(directory.path().join("conf").join(file), NO_LOGGING).unwrap();
         }
         Self {
             name: name.to_owned(),
@@ -119,7 +108,7 @@ impl MixedCluster {
     pub(crate) fn java(&self, version: &str) -> Command {
         let mut command = Command::new("java");
         command
-            .args(JVM)
+            .args([REFLECTION_OPTIONS, SERVER_OPTIONS, JVM].concat())
             .arg(format!("-Duser.home={}", self.directory.path().display()))
             .arg(format!(
                 "-Drocketmq.home.dir={}",

@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use harness::jvm::{LOG_CONFIGS, NO_LOGGING, REFLECTION_OPTIONS, SERVER_OPTIONS};
+
 use crate::sandbox::Sandbox;
 use crate::settings::{install_directory, source_path};
 
@@ -10,21 +12,6 @@ pub(crate) const BROKER_CLASS: &str = "org.apache.rocketmq.broker.BrokerStartup"
 pub(crate) const NAME_SERVER_CLASS: &str = "org.apache.rocketmq.namesrv.NamesrvStartup";
 pub(crate) const MQADMIN_CLASS: &str = "org.apache.rocketmq.tools.command.MQAdminStartup";
 pub(crate) const JAVA_CLIENT_CLASS: &str = "rocketcluster.clients.Main";
-
-/// What Apache's remoting library and store need on JDK 17.
-const REFLECTION_OPTIONS: [&str; 5] = [
-    "--add-opens=java.base/java.nio=ALL-UNNAMED",
-    "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED",
-    "--add-opens=java.base/java.lang=ALL-UNNAMED",
-    "--add-opens=java.base/java.util=ALL-UNNAMED",
-    "-Dio.netty.tryReflectionSetAccessible=true",
-];
-/// Apache's servers and tools of 4.9 expect these files in `conf`.
-const LOG_CONFIGS: [&str; 3] = [
-    "logback_namesrv.xml",
-    "logback_broker.xml",
-    "logback_tools.xml",
-];
 
 fn installed(path: &str) -> PathBuf {
     install_directory().join(path)
@@ -66,10 +53,7 @@ pub(crate) fn rocketmq_home(sandbox: &Sandbox) -> String {
     for file in LOG_CONFIGS.map(|name| format!("conf/{name}")) {
         // A server that is starting may be reading it.
         if !sandbox.directory.join(&file).exists() {
-            sandbox.write(
-                &file,
-                "<configuration><root level=\"OFF\"/></configuration>\n",
-            );
+            sandbox.write(&file, NO_LOGGING);
         }
     }
     format!("-Drocketmq.home.dir={}", sandbox.directory.display())
@@ -79,10 +63,8 @@ pub(crate) fn apache_server(sandbox: &Sandbox, version: &str, class: &str) -> Co
     let mut command = jvm(sandbox, &format!("servers-{version}"));
     command
         .args(REFLECTION_OPTIONS)
-        .arg("--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED")
-        .args(["-Xms256m", "-Xmx512m", "-XX:MaxDirectMemorySize=1g"])
-        // Otherwise most of the start is spent on RSA keys for self-signed certificates.
-        .arg("-Dtls.server.mode=disabled")
+        .args(SERVER_OPTIONS)
+        .args(["-Xms256m", "-Xmx512m"])
         .arg(format!(
             "-Drmq.logback.configurationFile={}",
             sandbox.path("conf/logback_broker.xml")

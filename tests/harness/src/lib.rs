@@ -10,6 +10,7 @@ mod clock;
 mod cluster;
 mod environment;
 mod groups;
+pub mod jvm;
 mod ports;
 pub mod proxy;
 #[cfg(feature = "simulation")]

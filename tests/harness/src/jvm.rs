@@ -1,0 +1,28 @@
+//! Options and files for the JVMs that run Apache's servers, tools and clients.
+
+/// What Apache's remoting library and store need on JDK 17.
+pub const REFLECTION_OPTIONS: &[&str] = &[
+    "--add-opens=java.base/java.nio=ALL-UNNAMED",
+    "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED",
+    "--add-opens=java.base/java.lang=ALL-UNNAMED",
+    "--add-opens=java.base/java.util=ALL-UNNAMED",
+    "-Dio.netty.tryReflectionSetAccessible=true",
+];
+
+/// What Apache's servers get in addition to [`REFLECTION_OPTIONS`].
+pub const SERVER_OPTIONS: &[&str] = &[
+    "--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED",
+    "-XX:MaxDirectMemorySize=1g",
+    // Otherwise most of the start is spent on RSA keys for self-signed certificates.
+    "-Dtls.server.mode=disabled",
+];
+
+/// The files that servers and tools of 4.9 expect in `conf`.
+pub const LOG_CONFIGS: [&str; 3] = [
+    "logback_namesrv.xml",
+    "logback_broker.xml",
+    "logback_tools.xml",
+];
+
+/// A content for [`LOG_CONFIGS`] that turns logging off.
+pub const NO_LOGGING: &str = "<configuration><root level=\"OFF\"/></configuration>\n";
