@@ -89,17 +89,19 @@ impl ControllerGroup {
         NameServer::start(config).await.unwrap()
     }
 
-    /// Waits until our controller has heard from a member. Returns what it knows then.
-    async fn first_report(&self) -> BrokerGroupFailoverStatus {
+    /// Waits until the group's status in our controller meets a condition, and returns it.
+    async fn status_when(
+        &self,
+        what: &str,
+        condition: impl Fn(&BrokerGroupFailoverStatus) -> bool,
+    ) -> BrokerGroupFailoverStatus {
         let mut groups: Vec<BrokerGroupFailoverStatus> = Vec::new();
-        until("a member reports", async || {
+        until(what, async || {
             let request = RemotingCommand::request(request_code::CONTROLLER_GROUP_STATUS);
             if let Ok(response) = self.scene.admin.call(&self.controller, request).await {
                 groups = json::from_slice(&response.body).unwrap();
             }
-            groups
-                .iter()
-                .any(|group| group.problem.is_some() || group.state.is_some())
+            groups.iter().any(&condition)
         })
         .await;
         groups.remove(0)
@@ -130,13 +132,20 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
 
     let name_server = group.start_our_name_server().await;
     let shorter = scene.start_ours(&group.confs[0]);
-    let alone = group.first_report().await;
+    let has_report =
+        |status: &BrokerGroupFailoverStatus| status.problem.is_some() || status.state.is_some();
+    let alone = group.status_when("a member reports", has_report).await;
     assert_eq!(alone.state, None, "the shorter log must not be elected");
     let longer = scene.start_ours(&group.confs[1]);
     group.elected(1, 2).await;
     scene.same(second, first).await;
     assert_eq!(scene.messages(second).await, of_apache);
 
+    // A member joins the in-sync set a moment before it can be elected (ADR 0010).
+    let are_trusted = |status: &BrokerGroupFailoverStatus| {
+        (status.members.values()).all(|member| member.report.is_trusted)
+    };
+    group.status_when("both are trusted", are_trusted).await;
     drop(longer);
     group.elected(0, 1).await;
     scene.fill(first, "c", MESSAGES).await;
