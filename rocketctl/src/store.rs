@@ -183,13 +183,17 @@ fn convert(args: &ConvertDledgerArgs) -> Result<()> {
         args.to.display(),
         end.member_id
     );
-    let disk = RealDisk.usage(&args.to);
-    if disk.total_bytes.saturating_sub(disk.free_bytes)
-        > disk.total_bytes / 100 * DISK_WARNING_PERCENT
-    {
-        eprintln!(
-            "warning: its disk is more than {DISK_WARNING_PERCENT} % full. Make room first, because a broker deletes its oldest messages when the disk gets full"
-        );
+    match RealDisk.usage(&args.to) {
+        Err(error) => eprintln!("warning: cannot tell how full its disk is: {error}"),
+        Ok(disk)
+            if disk.total_bytes.saturating_sub(disk.free_bytes)
+                > disk.total_bytes / 100 * DISK_WARNING_PERCENT =>
+        {
+            eprintln!(
+                "warning: its disk is more than {DISK_WARNING_PERCENT} % full. Make room first, because a broker deletes its oldest messages when the disk gets full"
+            );
+        }
+        Ok(_) => {}
     }
     Ok(())
 }

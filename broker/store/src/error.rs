@@ -1,5 +1,5 @@
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Why a store could not be opened, or why an operation on its files failed.
@@ -128,6 +128,13 @@ impl ThrottledReadErrorLogger {
             tracing::error!(failures, error, "the index cannot be read");
         }
         ReadError(io::Error::other(error))
+    }
+
+    #[cold]
+    pub(crate) fn of_disk_usage(&self, path: &Path, error: &io::Error) {
+        if let Some(failures) = self.sample() {
+            tracing::error!(path = %path.display(), failures, %error, "the disk usage cannot be read, so its limits do not apply");
+        }
     }
 
     /// Counts a failure. Returns the total if this one is to be logged.

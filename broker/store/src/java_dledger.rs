@@ -255,7 +255,8 @@ impl JavaDLedgerStore {
             ));
         }
         let _lock = self.prepare_target(to)?;
-        let (needed, usage) = (self.end() - self.start(), disk.usage(to));
+        let needed = self.end() - self.start();
+        let usage = (disk.usage(to)).map_err(|e| StoreError::io("measure the disk of", to, e))?;
         if usage.total_bytes > 0 && usage.free_bytes < needed {
             return Err(StoreError::Invalid(format!(
                 "the log has {needed} bytes, but only {} are free in {}: convert it to another disk",

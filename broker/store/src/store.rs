@@ -54,7 +54,9 @@ use crate::consume_queue::lmq_dispatch::RecordLmqDispatchPlan;
 use crate::consume_queue::{
     ConsumeQueue, ConsumeQueueLoadListener, ConsumeQueueStore, REFUSED, WATCHED, queue_table,
 };
-use crate::error::{NotWritableReason, PutError, ReadError, StoreError, error_chain};
+use crate::error::{
+    NotWritableReason, PutError, ReadError, StoreError, ThrottledReadErrorLogger, error_chain,
+};
 use crate::fs::disk::{Disk, RealDisk};
 use crate::index::IndexService;
 use crate::put::{
@@ -306,6 +308,7 @@ pub struct MessageStore {
     /// only a successful write clears it.
     pub(crate) disk_full_reason: Mutex<Option<String>>,
     pub(crate) is_disk_full: AtomicBool,
+    disk_usage_error_logger: ThrottledReadErrorLogger,
     pub(crate) is_write_waiting_for_disk_space: AtomicBool,
     /// Only segments that end before this position may be deleted. In a Raft log, it is the end of
     /// an entry that can no longer be removed from the log.
@@ -443,6 +446,7 @@ impl MessageStore {
             has_fatal_error: AtomicBool::new(false),
             disk_full_reason: Mutex::new(None),
             is_disk_full: AtomicBool::new(false),
+            disk_usage_error_logger: ThrottledReadErrorLogger::default(),
             is_write_waiting_for_disk_space: AtomicBool::new(false),
             deletable_below_phy_offset: AtomicU64::new(if frames.is_some() { 0 } else { u64::MAX }),
             closed: AtomicBool::new(false),
@@ -952,8 +956,8 @@ impl MessageStore {
     /// Reads the counters and asks the file system for the disk usage.
     pub fn stats(&self) -> StoreStats {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let log = self.disk.usage(self.log.dir());
-        let queues = self.disk.usage(&self.config.root);
+        let log = self.disk_usage(self.log.dir());
+        let queues = self.disk_usage(&self.config.root);
         let written = self.written_offset();
         StoreStats {
             commit_log_disk_ratio: log.ratio(),

@@ -27,10 +27,10 @@ impl Disk for FillingDisk {
         RealDisk.sync_data(file)
     }
 
-    fn usage(&self, _: &Path) -> DiskUsage {
-        DiskUsage {
+    fn usage(&self, _: &Path) -> io::Result<DiskUsage> {
+        Ok(DiskUsage {
             total_bytes: 100 << 30,
             free_bytes: (100 - self.percent_used.load(Ordering::SeqCst)) << 30,
-        }
+        })
     }
 }

@@ -93,17 +93,17 @@ impl Disk for SimulatedDisk {
         Some(Ok(()))
     }
 
-    fn usage(&self, _: &Path) -> DiskUsage {
+    fn usage(&self, _: &Path) -> io::Result<DiskUsage> {
         let log = self
             .counted_log
             .get()
             .and_then(|log| fs::read_dir(log).ok());
         let used =
             self.used_percent.load(Ordering::Relaxed) + log.map_or(0, Iterator::count) as u64;
-        DiskUsage {
+        Ok(DiskUsage {
             total_bytes: DISK_BYTES,
             free_bytes: DISK_BYTES / 100 * 100u64.saturating_sub(used),
-        }
+        })
     }
 }
 

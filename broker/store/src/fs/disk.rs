@@ -36,9 +36,14 @@ pub trait Disk: Send + Sync + 'static {
     fn sync_file_system(&self, directory: &File) -> Option<io::Result<()>> {
         crate::fs::platform::sync_file_system(directory)
     }
-    /// Usage of the file system that contains `path`; zeros if it cannot be determined.
-    fn usage(&self, path: &Path) -> DiskUsage {
-        rustix::fs::statvfs(path).map_or(DiskUsage::default(), |stat| DiskUsage {
+    /// Usage of the file system that contains `path`.
+    ///
+    /// # Errors
+    ///
+    /// If `statvfs` fails.
+    fn usage(&self, path: &Path) -> io::Result<DiskUsage> {
+        let stat = rustix::fs::statvfs(path)?;
+        Ok(DiskUsage {
             total_bytes: (stat.f_blocks - (stat.f_bfree - stat.f_bavail)) * stat.f_frsize,
             free_bytes: stat.f_bavail * stat.f_frsize,
         })

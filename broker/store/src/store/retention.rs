@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use crate::error::{NotWritableReason, StoreError, error_chain};
+use crate::fs::disk::DiskUsage;
 use crate::put::AppendPriorityOnFullDisk;
 use crate::store::MessageStore;
 
@@ -31,9 +32,18 @@ enum SegmentDeletionReason {
 }
 
 impl MessageStore {
+    /// Zeros if the disk cannot be measured. As upstream (`UtilAll.getDiskPartitionSpaceUsedPercent`),
+    /// that is logged, and neither refuses messages nor deletes any.
+    pub(crate) fn disk_usage(&self, path: &Path) -> DiskUsage {
+        self.disk.usage(path).unwrap_or_else(|error| {
+            self.disk_usage_error_logger.of_disk_usage(path, &error);
+            DiskUsage::default()
+        })
+    }
+
     fn disk_percent(&self) -> f64 {
-        let log = self.disk.usage(self.log.dir()).ratio();
-        let root = self.disk.usage(&self.config.root).ratio();
+        let log = self.disk_usage(self.log.dir()).ratio();
+        let root = self.disk_usage(&self.config.root).ratio();
         log.max(root) * 100.0
     }
 
@@ -68,7 +78,7 @@ impl MessageStore {
             }
             AppendPriorityOnFullDisk::Essential => 0.0,
         };
-        let usage = self.disk.usage(self.log.dir());
+        let usage = self.disk_usage(self.log.dir());
         let one_percent = usage.total_bytes / 100;
         let kept = SPARE_BYTES
             .min(one_percent)

@@ -126,6 +126,29 @@ impl Disk for CrashingDisk {
     }
 }
 
+struct UnmeasurableDisk;
+
+impl Disk for UnmeasurableDisk {
+    fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
+        RealDisk.write_at(file, buffers, position)
+    }
+
+    fn sync_data(&self, file: &File) -> io::Result<()> {
+        RealDisk.sync_data(file)
+    }
+
+    fn usage(&self, _: &Path) -> io::Result<store::DiskUsage> {
+        Err(io::Error::from_raw_os_error(5))
+    }
+}
+
+#[test]
+fn a_conversion_does_not_begin_on_a_disk_whose_free_space_is_unknown() {
+    let member = JavaMember::of("4.9.7-dledger");
+    let converted = (member.open()).convert(&member.to, &UnmeasurableDisk, &mut |_, _| {});
+    assert!(matches!(converted, Err(StoreError::Io { .. })));
+}
+
 #[test]
 fn an_interrupted_conversion_is_not_served_and_can_be_repeated() {
     let member = JavaMember::of("4.9.7-dledger");
