@@ -8,7 +8,7 @@ use protocol::constants::ORDER_TOPIC_CONFIG;
 use protocol::response_code::REQUEST_CODE_NOT_SUPPORTED;
 
 use crate::client::AdminClient;
-use crate::error::Result;
+use crate::error::{AdminError, Result};
 use crate::topic::{OrderConfUpdateMode, TopicChangeResultsByServer, attribute_changes};
 
 /// The settings of a topic that a user has given. The default changes nothing.
@@ -140,8 +140,10 @@ impl AdminClient {
         // A broker's flag follows `orderConf` with a delay. It decides only without a name server.
         let has_order_conf = !is_new
             && changes_write_queues
-            && (self.get_kv(ORDER_TOPIC_CONFIG, &default.topic_name).await)
-                .is_ok_and(|conf| conf.is_some());
+            && match self.get_kv(ORDER_TOPIC_CONFIG, &default.topic_name).await {
+                Err(AdminError::NoNameServer) => false,
+                order_conf => order_conf?.is_some(),
+            };
         let change = |(address, before): (&String, _)| {
             patch.change(address, before, &template, has_order_conf)
         };

@@ -182,6 +182,17 @@ fn topic_create_updates_an_order_conf_that_the_brokers_have_not_seen_yet() {
 }
 
 #[test]
+fn topic_create_keeps_the_queues_if_the_order_conf_cannot_be_read() {
+    let c = TwoBrokers::start(BrokerRole::AsyncMaster);
+    c.create_topic("keyed");
+    let [broker, _] = c.addresses();
+    let line = format!("topic create keyed -q 4 -b {broker} -n {UNREACHABLE}");
+    let error = c.fixture.fails(1, &Vec::from_iter(line.split(' ')));
+    assert!(error.contains("nothing was changed"), "{error}");
+    assert_eq!(c.shapes("keyed"), [[2, 2, 6]; 2]);
+}
+
+#[test]
 fn the_forms_of_the_console_change_only_what_is_filled_in() {
     let c = TwoBrokers::start(BrokerRole::AsyncMaster);
     c.create_topic("orders");
