@@ -40,7 +40,7 @@ pub struct ConsumerGroupBrokerReports {
     pub config_by_broker: BTreeMap<String, SubscriptionGroupConfig>,
     /// The members on each broker that has responded.
     pub connections_by_broker: BTreeMap<String, Option<ConsumerConnection>>,
-    /// Brokers that have not reported the progress.
+    /// Brokers that have not reported the progress or the settings.
     pub unresponsive_brokers: UnresponsiveBrokers,
 }
 
@@ -69,7 +69,7 @@ pub struct ConsumerGroupDescription {
     pub lite: Option<LiteTopicLagSummary>,
     /// The settings on the first broker.
     pub settings: Option<SubscriptionGroupConfig>,
-    /// Brokers whose queues are missing.
+    /// Brokers whose queues or settings are missing.
     #[serde(flatten)]
     pub missing: UnresponsiveBrokers,
 }
@@ -228,6 +228,10 @@ impl AdminClient {
         for (broker, (progress, members, config)) in
             snapshot.master_address_by_broker.keys().zip(responses)
         {
+            // A refusal is no failure: an ACL may grant the progress, but not the settings.
+            if progress.is_ok() && config.as_ref().is_err_and(|error| error.code().is_none()) {
+                snapshot.unresponsive_brokers.add(broker, false);
+            }
             match progress {
                 Ok(progress) => {
                     snapshot.queue_progress.extend(progress.rows(|queue| {

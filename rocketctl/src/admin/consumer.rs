@@ -103,7 +103,10 @@ pub(crate) async fn run(name_servers: &str, command: ConsumerCommand) -> Result<
             let found = found.with_context(|| format!("no broker knows the group {group}"))?;
             output.show(&found, || print_description(&found))?;
             let missing = found.missing.silent.join(", ");
-            ensure!(missing.is_empty(), "the queues of {missing} are missing");
+            ensure!(
+                missing.is_empty(),
+                "the queues or settings of {missing} are missing"
+            );
             Ok(())
         }
         ConsumerCommand::Reset(args) => reset(&admin, &args).await,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use admin::{AdminError, consumer_lag, select_broker_addr};
+use admin::{consumer_lag, select_broker_addr};
 use anyhow::{Context, Result, bail};
 use protocol::body::{
     Connection, ConsumeStats, ConsumeType, ConsumerConnection, ConsumerRunningInfo, MessageModel,
@@ -569,18 +569,27 @@ async fn groups(call: MqadminCommandContext) -> Result<()> {
     call.show(&listing)
 }
 
-/// The connected consumers of a group. One broker is enough, because every consumer is connected to
-/// all brokers that have the group's retry topic.
+/// Like [`connection_if_online`], for commands that need a consumer.
 pub(super) async fn connection(
     call: &MqadminCommandContext,
     group: &str,
 ) -> Result<ConsumerConnection> {
+    let found = connection_if_online(call, group).await?;
+    found.with_context(|| format!("the consumer group {group} is offline, or no broker knows it"))
+}
+
+/// The connected consumers of a group; `None` if it is offline or no broker knows it. One broker is
+/// enough, because every consumer is connected to all brokers that have the group's retry topic.
+pub(super) async fn connection_if_online(
+    call: &MqadminCommandContext,
+    group: &str,
+) -> Result<Option<ConsumerConnection>> {
     let brokers = match call.matches.try_get_one::<String>("brokerAddr") {
         Ok(Some(address)) => vec![address.trim().to_owned()],
         _ => {
-            let retries = call.admin.require_route(&format!("%RETRY%{group}")).await;
-            let retries =
-                retries.with_context(|| format!("no broker knows the consumer group {group}"))?;
+            let Some(retries) = call.admin.topic_route(&format!("%RETRY%{group}")).await? else {
+                return Ok(None);
+            };
             retries
                 .broker_datas
                 .iter()
@@ -593,24 +602,10 @@ pub(super) async fn connection(
         if let Some(found) = call.admin.consumer_connection(&address, group).await?
             && !found.connection_set.is_empty()
         {
-            return Ok(found);
+            return Ok(Some(found));
         }
     }
-    bail!("the consumer group {group} is offline")
-}
-
-/// Like [`connection`], but `None` if the group is offline or no broker knows it.
-pub(super) async fn connection_if_online(
-    call: &MqadminCommandContext,
-    group: &str,
-) -> Result<Option<ConsumerConnection>> {
-    match connection(call, group).await {
-        Ok(found) => Ok(Some(found)),
-        Err(error) => match error.downcast_ref() {
-            Some(AdminError::TopicNotFound(_)) | None => Ok(None),
-            Some(_) => Err(error),
-        },
-    }
+    Ok(None)
 }
 
 /// The report of a consumer about itself. Any broker that the consumer is connected to can forward

@@ -90,6 +90,14 @@ async fn page(
     };
     for ((broker, address), (progress, members, config)) in masters.into_iter().zip(&responses) {
         match progress.value.as_deref() {
+            // Without queues, only the settings say whether the group exists.
+            Some(_)
+                if snapshot.queue_progress.is_empty()
+                    && config.value.is_none()
+                    && !config.is_refused() =>
+            {
+                snapshot.unresponsive_brokers.add(&broker, false);
+            }
             Some(progress) => snapshot.stats.push(progress.stats.clone()),
             None => snapshot
                 .unresponsive_brokers
