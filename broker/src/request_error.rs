@@ -81,6 +81,7 @@ impl RequestError {
         }
         let remark = response.remark.unwrap_or_default();
         Err(Self {
+            // On the wire, only the remark tells it from other illegal messages.
             is_illegal_delivery_time: response.code == response_code::MESSAGE_ILLEGAL
                 && remark.starts_with(ILLEGAL_TIME_REMARK),
             ..Self::new(response.code, remark)

@@ -93,6 +93,7 @@ pub(crate) fn scan(bytes: &[u8]) -> ScannedMessageProperties {
                     seen.delay_level = level.unwrap_or(0);
                 }
                 b"_SYS_MSG_PRIORITY_" => {
+                    // As upstream (`Message.getPriority`), what is not a number is no priority.
                     let priority = std::str::from_utf8(value).unwrap_or_default();
                     seen.priority = priority.parse().ok();
                 }

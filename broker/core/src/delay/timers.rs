@@ -682,6 +682,7 @@ impl TimerMessageService {
         {
             // The master's clock was set back, or a new master has older progress. The index lacks
             // messages that counted as delivered.
+            tracing::info!("the master's timers are behind: the timer topic is read again");
             return self.rebuild_index(work, progress);
         }
         self.with_index(|index| index.skip_until(progress.read_time_ms))?;
@@ -711,6 +712,7 @@ impl TimerMessageService {
             let is_hidden = store.is_raft_log()
                 && (store.confirm_offset()..store.appended_offset()).contains(&position);
             let is_it = |own: TimerIndexEntry| (own.due_ms, own.size) == (unit.due_ms, unit.size);
+            // A record that cannot be read may be lost, and a needless rebuild loses nothing.
             position >= store.min_phy_offset()
                 && !is_hidden
                 && !self
@@ -721,6 +723,7 @@ impl TimerMessageService {
             .with_index(|index| Ok(index.newest()))?
             .is_some_and(|unit| is_lost(&unit))
         {
+            tracing::warn!("the timer index does not fit the log: the timer topic is read again");
             self.rebuild_index(work, work.progress)?;
         }
         work.seen_log_truncation_count = truncations;
@@ -734,7 +737,6 @@ impl TimerMessageService {
         work: &mut TimerWorkerState,
         delivered: TimerDeliveryProgress,
     ) -> Result<(), DueMessageDeliveryError> {
-        tracing::warn!("the timer index does not fit the log: the timer topic is read again");
         if work.peer_progress == TimerDeliveryProgress::default() {
             work.peer_progress = delivered;
         }

@@ -73,7 +73,7 @@ impl RaftCommitLog {
     /// The member learns only that an entry cannot be read, so the cause is logged here.
     fn ok_or_log<T>(&self, index: u64, read: Result<Option<T>, StoreError>) -> Option<T> {
         read.unwrap_or_else(|error| {
-            let error = format!("{:#}", anyhow::Error::new(error));
+            let error = store::error_chain(&error);
             let mut throttle = self.read_error_throttle.borrow_mut();
             if throttle.record_failure(Instant::now(), &error) {
                 tracing::error!(index, error, "cannot read an entry of the Raft log");
