@@ -1,6 +1,6 @@
 # Three name servers, two masters with a slave each. A send is acknowledged when the master has the message.
 # If a master fails, the name servers promote its slave, which may lack the last messages. In 2m-2s-sync-failover.yaml none is lost.
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:
   name: demo

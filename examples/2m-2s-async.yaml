@@ -1,6 +1,6 @@
 # Two name servers, two masters with a slave each. A send is acknowledged when the master has the message; the slave copies it shortly after. While a
 # master is down, consumers read from its slave, which may lack the last messages. In 2m-2s-sync.yaml sends wait for the slave.
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:
   name: demo

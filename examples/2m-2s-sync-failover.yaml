@@ -1,6 +1,6 @@
 # Three name servers and a master with two slaves. A send is acknowledged when every broker that could be promoted has the message.
 # If the master fails, the name servers promote a slave, and no acknowledged message is lost. With three brokers, the group takes sends while one is away.
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:
   name: demo

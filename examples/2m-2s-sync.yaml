@@ -1,6 +1,6 @@
 # Two name servers, two masters with a slave each. A send is acknowledged when master and slave have the message, so the loss of one machine loses no acknowledged message.
 # While a master is down, consumers read from its slave, and producers use the other master.
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:
   name: demo

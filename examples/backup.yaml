@@ -2,7 +2,7 @@
 # Enter your bucket below, and first create the Secret:
 #   kubectl create secret generic backup-s3 --from-env-file s3.env
 # with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and, outside of AWS, AWS_ENDPOINT_URL.
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:
   name: demo
@@ -22,7 +22,7 @@ spec:
       restoreWhenEmpty: true              # the same file brings the messages back after a disaster
       drill: {every: 1d}
 ---
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketBackup
 metadata:
   name: first

@@ -1,6 +1,6 @@
 # Two name servers and one group of three brokers that elect their master. A send is acknowledged when two of them have the message.
 # If one broker fails, the other two elect a new master within a short time, and no acknowledged message is lost. With only one broker left, the group accepts no messages.
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:
   name: demo

@@ -1,7 +1,7 @@
 # Clients outside of Kubernetes (docs/operations.md). Their name server is
 #   kubectl get rocketcluster demo -o jsonpath='{.status.nameServers.externalAddress}'
 # Everybody who reaches the nodes can use this cluster: see security.yaml.
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:
   name: demo

@@ -1,5 +1,5 @@
 # Two name servers, two masters without slaves: when one broker is down, producers use the other. Its messages can be read again when it is back.
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:
   name: demo

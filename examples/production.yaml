@@ -1,7 +1,7 @@
 # A starting point for production. Read docs/limitations.md, and size it with your own load.
 # Needs three nodes, the chart's value clusters.security=true, and the bucket and Secret that
 # backup.yaml describes.
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:
   name: production

@@ -1,7 +1,7 @@
 # TLS and users (docs/security.md). Needs the chart's value clusters.security=true.
 # The operator creates certificates and passwords. The application finds its own in the Secret
 # billing-rocketmq-user, and ca.crt in the Secret demo-rocketmq-tls.
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:
   name: demo
@@ -17,7 +17,7 @@ spec:
     config:
       mappedFileSizeCommitLog: 67108864   # 64 MiB segments suit a 1 GiB volume
 ---
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketUser
 metadata:
   name: billing

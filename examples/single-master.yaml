@@ -1,5 +1,5 @@
 # One name server, one broker. The same file works with `kubectl apply -f` and `rocketctl up -f`.
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:
   name: demo

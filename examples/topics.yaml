@@ -1,6 +1,6 @@
 # A topic and a consumer group of the cluster `demo`, which any of the other examples creates. The operator creates them on all broker groups, and restores
 # what somebody changes. With `whenDeleted: Delete` they are deleted with their objects.
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketTopic
 metadata:
   name: orders
@@ -8,7 +8,7 @@ spec:
   cluster: demo
   queues: 8                 # in each broker group
 ---
-apiVersion: rocketcluster.io/v1alpha1
+apiVersion: rocketcluster.io/v1beta1
 kind: RocketConsumerGroup
 metadata:
   name: billing

@@ -194,7 +194,7 @@ impl FakeKube {
         let key = key("rocketclusters", name);
         let mut object = state.objects.get(&key).cloned().unwrap_or_else(|| {
             json!({
-                "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketCluster",
+                "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster",
                 "metadata": {"name": name, "namespace": NAMESPACE, "uid": format!("uid-of-{name}")},
                 "status": operator_core::api::initial_status(),
             })

@@ -394,7 +394,7 @@ mod tests {
         use operator_core::validate::{OperatorDefaults, validate};
 
         let cluster = serde_json::json!({
-            "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketCluster", "metadata": {"name": "demo"},
+            "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster", "metadata": {"name": "demo"},
             "spec": {"mode": "single-master", "console": {"allowChanges": true, "ingress": {"path": "/mq/"}}},
         });
         let cluster = serde_json::from_value(cluster).unwrap();

@@ -59,7 +59,7 @@ impl LocalClusterFixture {
     fn file(&self, spec: &str) -> PathBuf {
         let path = self.directory.path().join("cluster.yaml");
         let text = format!(
-            "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {spec}\n"
+            "apiVersion: rocketcluster.io/v1beta1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {spec}\n"
         );
         std::fs::write(&path, text).unwrap();
         path
@@ -537,7 +537,7 @@ fn commands_of_mqadmin_work_on_a_local_cluster() {
     assert_eq!(error, "mqadmin: no broker has the topic missing\n");
 }
 
-const BILLING: &str = "apiVersion: rocketcluster.io/v1alpha1
+const BILLING: &str = "apiVersion: rocketcluster.io/v1beta1
 kind: RocketUser
 metadata: {name: billing}
 spec: {cluster: demo, publish: [invoices]}

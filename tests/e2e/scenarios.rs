@@ -146,7 +146,7 @@ pub(crate) fn cluster(name: &str, mode: &str, broker: Value) -> Value {
     });
     merge(&mut broker, &defaults);
     json!({
-        "apiVersion": "rocketcluster.io/v1alpha1",
+        "apiVersion": "rocketcluster.io/v1beta1",
         "kind": "RocketCluster",
         "metadata": {"name": name},
         "spec": {"mode": mode, "nameServer": {"storage": {"size": "64Mi"}}, "broker": broker},
@@ -305,7 +305,7 @@ async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
     block_pod_creation(&space).await?;
     let scale = async |name: &str| -> Result<Value> {
         let path = format!(
-            "/apis/rocketcluster.io/v1alpha1/namespaces/{}/rocketclusters/{name}/scale",
+            "/apis/rocketcluster.io/v1beta1/namespaces/{}/rocketclusters/{name}/scale",
             space.name
         );
         Ok(serde_json::from_str(
@@ -349,7 +349,7 @@ async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
         .await?;
     }
     // A user who sets the number later gets no conflict with the operator.
-    let more = json!({"apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketCluster",
+    let more = json!({"apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster",
         "metadata": {"name": "m-multi-master"}, "spec": {"mode": "multi-master", "broker": {"groups": 3}}});
     let mut kubectl = space.world.command("kubectl");
     kubectl.args(["-n", &space.name, "apply", "--server-side", "-f", "-"]);

@@ -17,7 +17,7 @@ use crate::kubernetes::{OPERATOR_NAMESPACE, REQUEST_TIMEOUT, TestNamespace, is_r
 use crate::scenarios::{NAMESRV, cluster};
 
 pub(crate) fn object(kind: &str, name: &str, spec: Value) -> Value {
-    json!({"apiVersion": "rocketcluster.io/v1alpha1", "kind": kind, "metadata": {"name": name}, "spec": spec})
+    json!({"apiVersion": "rocketcluster.io/v1beta1", "kind": kind, "metadata": {"name": name}, "spec": spec})
 }
 
 pub(crate) fn list(items: &[Value]) -> Value {

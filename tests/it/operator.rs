@@ -293,7 +293,7 @@ async fn topics_and_groups_are_changed_in_batches_and_versions_tell_of_it() {
 fn user(mut spec: serde_json::Value) -> DesiredMetadata {
     spec["cluster"] = json!("demo");
     let object: operator_core::api::RocketUser = serde_json::from_value(json!({
-        "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketUser", "metadata": {"name": "billing"}, "spec": spec,
+        "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketUser", "metadata": {"name": "billing"}, "spec": spec,
     }))
     .unwrap();
     let mut user = object.declaration();
@@ -390,7 +390,7 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_know_each_other_by_the_operators_certificates() {
-    let object = json!({"apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketCluster", "metadata": {"name": "demo"},
+    let object = json!({"apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster", "metadata": {"name": "demo"},
         "spec": {"mode": "2m-2s-async", "security": {"tls": {}}}});
     let object = serde_json::from_value(object).unwrap();
     let cluster = validate(&object, &OperatorDefaults::default()).unwrap();

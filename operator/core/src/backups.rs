@@ -163,7 +163,7 @@ mod tests {
     fn backup(keep: Value) -> RocketBackup {
         let spec = json!({"cluster": "demo", "keep": keep});
         serde_json::from_value(json!({
-            "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketBackup", "metadata": {"name": "b"}, "spec": spec}))
+            "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketBackup", "metadata": {"name": "b"}, "spec": spec}))
         .unwrap()
     }
 
@@ -171,7 +171,7 @@ mod tests {
         let spec = json!({"mode": "2m-2s-async", "broker": {"backup": to}});
         let status = json!({"brokers": brokers});
         serde_json::from_value(json!({
-            "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketCluster", "metadata": {"name": "demo"}, "spec": spec,
+            "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster", "metadata": {"name": "demo"}, "spec": spec,
             "status": status}))
         .unwrap()
     }

@@ -10,7 +10,7 @@ use crate::validate::{OperatorDefaults, ValidatedClusterSpec, validate};
 /// The cluster `demo` in the namespace `shop`.
 pub(crate) fn cluster(spec: Value) -> ValidatedClusterSpec {
     let object = serde_json::from_value(json!({
-        "apiVersion": "rocketcluster.io/v1alpha1",
+        "apiVersion": "rocketcluster.io/v1beta1",
         "kind": "RocketCluster",
         "metadata": {"name": "demo", "namespace": "shop", "uid": "u-1", "generation": 3},
         "spec": spec,

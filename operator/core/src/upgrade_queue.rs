@@ -249,7 +249,7 @@ mod tests {
         let condition = reason.map(|reason| json!({"type": "UpdatePending", "status": "True", "reason": reason, "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z"}));
         let conditions: Vec<Value> = condition.into_iter().collect();
         let cluster: RocketCluster = serde_json::from_value(json!({
-            "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketCluster",
+            "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster",
             "metadata": {"name": name, "namespace": "shop"}, "spec": {"mode": "multi-master"},
             "status": {"operatorVersion": version, "conditions": conditions},
         }))

@@ -181,7 +181,7 @@ async fn orphans_are_swept_and_nobody_elses_objects() {
         json!({"apiVersion": "v1", "kind": kind, "metadata": {
             "name": name, "namespace": "shop", "uid": format!("uid-{name}"),
             "labels": {"rocketcluster.io/cluster": "demo", "app.kubernetes.io/managed-by": "rocketcluster-operator"},
-            "ownerReferences": [{"apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketCluster", "name": "demo", "uid": uid}],
+            "ownerReferences": [{"apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster", "name": "demo", "uid": uid}],
         }})
     };
     fake.insert(

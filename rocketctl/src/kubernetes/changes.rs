@@ -160,7 +160,7 @@ mod tests {
 
     fn cluster(spec: &str) -> RocketCluster {
         let text = format!(
-            "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {spec}\n"
+            "apiVersion: rocketcluster.io/v1beta1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {spec}\n"
         );
         from_value(manifest::parse(&text, None).unwrap().resource).unwrap()
     }

@@ -207,7 +207,7 @@ mod tests {
         let condition = |kind: &str, status: &str, message: &str| json!({"type": kind, "status": status, "reason": "X", "message": message, "lastTransitionTime": "2026-01-01T00:00:00Z"});
         let broker = |pod: &str, role: &str, up_to_date: bool| json!({"name": "broker-0", "pod": pod, "role": role, "address": "10.96.0.7:10911", "ready": true, "registered": true, "upToDate": up_to_date, "lagBytes": 0});
         serde_json::from_value(json!({
-            "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketCluster",
+            "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster",
             "metadata": {"name": "demo", "namespace": "shop", "generation": 2}, "spec": {"mode": "2m-2s-async"},
             "status": {
                 "observedGeneration": 2,

@@ -716,7 +716,7 @@ mod tests {
 
     fn planned(spec: &str, network: LocalClusterLoopbackNetwork) -> LocalClusterPlan {
         let text = format!(
-            "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {{name: demo, namespace: shop}}\nspec: {spec}\n"
+            "apiVersion: rocketcluster.io/v1beta1\nkind: RocketCluster\nmetadata: {{name: demo, namespace: shop}}\nspec: {spec}\n"
         );
         let manifest = manifest::parse(&text, None).unwrap();
         plan(

@@ -507,7 +507,7 @@ mod tests {
 
     fn cluster(spec: &str) -> String {
         format!(
-            "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {spec}\n"
+            "apiVersion: rocketcluster.io/v1beta1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {spec}\n"
         )
     }
 
@@ -556,9 +556,9 @@ mod tests {
              metadata.annotations.b: expected text, found true: write it in quotes"
         );
         assert!(problem("a: [1").contains("line 1"), "{}", problem("a: [1"));
-        let version = problem(&cluster("{mode: single-master}").replace("v1alpha1", "v9"));
+        let version = problem(&cluster("{mode: single-master}").replace("v1beta1", "v9"));
         assert!(
-            version.contains("apiVersion: expected rocketcluster.io/v1alpha1"),
+            version.contains("apiVersion: expected rocketcluster.io/v1beta1"),
             "{version}"
         );
         let mode = problem(&cluster("{mode: single}"));
@@ -592,7 +592,7 @@ mod tests {
     fn topics_of_the_same_file_are_checked_too() {
         let with = |topic: &str| {
             format!(
-                "{}---\napiVersion: rocketcluster.io/v1alpha1\nkind: RocketTopic\nmetadata: {{name: orders}}\nspec: {topic}\n",
+                "{}---\napiVersion: rocketcluster.io/v1beta1\nkind: RocketTopic\nmetadata: {{name: orders}}\nspec: {topic}\n",
                 cluster("{mode: single-master}")
             )
         };
@@ -627,7 +627,7 @@ mod tests {
     fn users_of_the_same_file_are_checked_too() {
         let with = |name: &str, spec: &str| {
             format!(
-                "{}---\napiVersion: rocketcluster.io/v1alpha1\nkind: RocketUser\nmetadata: {{name: {name}}}\nspec: {{cluster: demo}}\n",
+                "{}---\napiVersion: rocketcluster.io/v1beta1\nkind: RocketUser\nmetadata: {{name: {name}}}\nspec: {{cluster: demo}}\n",
                 cluster(spec)
             )
         };

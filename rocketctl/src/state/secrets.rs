@@ -396,7 +396,7 @@ mod tests {
     #[test]
     fn certificates_are_renewed_in_time_and_keep_their_authority() {
         let directory = tempfile::tempdir().unwrap();
-        let manifest = "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {name: demo}\nspec: {mode: single-master, security: {tls: {}}}\n";
+        let manifest = "apiVersion: rocketcluster.io/v1beta1\nkind: RocketCluster\nmetadata: {name: demo}\nspec: {mode: single-master, security: {tls: {}}}\n";
         let cluster = crate::manifest::parse(manifest, None).unwrap().cluster;
         let at = |now| {
             prepare(
@@ -422,7 +422,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let check = |tls: &str| {
             let manifest = format!(
-                "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {{mode: single-master, security: {{authentication: {{}}, tls: {tls}}}}}\n"
+                "apiVersion: rocketcluster.io/v1beta1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {{mode: single-master, security: {{authentication: {{}}, tls: {tls}}}}}\n"
             );
             let cluster = crate::manifest::parse(&manifest, None).unwrap().cluster;
             let (given, users) = (KubeSecretsByName::new(), BTreeMap::new());

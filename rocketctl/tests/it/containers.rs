@@ -23,7 +23,7 @@ const BUCKET: &str = "s3://bucket";
 
 pub(super) fn validated(spec: &Value) -> ValidatedClusterSpec {
     let object = json!({
-        "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketCluster",
+        "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster",
         "metadata": {"name": "demo", "namespace": "default"}, "spec": spec,
     });
     validate(

@@ -67,7 +67,7 @@ pub use updates::{ClusterUpdatesSpec, DayOfWeek, MaintenanceWindow, UpdatePolicy
 /// API group of everything here.
 pub const GROUP: &str = "rocketcluster.io";
 /// Version of everything here.
-pub const VERSION: &str = "v1alpha1";
+pub const VERSION: &str = "v1beta1";
 
 /// The longest definition: a client-side `kubectl apply` stores the whole object in an annotation,
 /// which has this limit.

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[kube(
     group = "rocketcluster.io",
-    version = "v1alpha1",
+    version = "v1beta1",
     kind = "RocketBackup",
     plural = "rocketbackups",
     namespaced,

@@ -42,7 +42,7 @@ pub const MAX_NAME_LENGTH: usize = 41;
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[kube(
     group = "rocketcluster.io",
-    version = "v1alpha1",
+    version = "v1beta1",
     kind = "RocketCluster",
     plural = "rocketclusters",
     shortname = "rocket",

@@ -14,7 +14,7 @@ use super::rocket_cluster::VolumeRetentionPolicy;
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[kube(
     group = "rocketcluster.io",
-    version = "v1alpha1",
+    version = "v1beta1",
     kind = "RocketConsumerGroup",
     plural = "rocketconsumergroups",
     namespaced,

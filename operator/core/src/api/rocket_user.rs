@@ -15,7 +15,7 @@ use super::security::RenewalSpec;
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[kube(
     group = "rocketcluster.io",
-    version = "v1alpha1",
+    version = "v1beta1",
     kind = "RocketUser",
     plural = "rocketusers",
     namespaced,

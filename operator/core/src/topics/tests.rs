@@ -9,7 +9,7 @@ fn topic(object: &str, second: u32, spec: Value) -> DesiredMetadata {
         .unwrap()
         .extend(spec.as_object().unwrap().clone());
     let topic: RocketTopic = serde_json::from_value(json!({
-        "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketTopic",
+        "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketTopic",
         "metadata": {"name": object, "generation": 2, "creationTimestamp": format!("2026-01-01T00:00:{second:02}Z")},
         "spec": all,
     }))
@@ -387,7 +387,7 @@ fn a_status_keeps_its_times_and_has_the_generation() {
 #[test]
 fn consumer_groups_have_the_names_of_the_protocol() {
     let group: RocketConsumerGroup = serde_json::from_value(json!({
-        "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketConsumerGroup", "metadata": {"name": "billing"},
+        "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketConsumerGroup", "metadata": {"name": "billing"},
         "spec": {"cluster": "demo", "group": "Billing_1", "enabled": false, "maxRetries": 3},
     }))
     .unwrap();
@@ -411,7 +411,7 @@ fn consumer_groups_have_the_names_of_the_protocol() {
 fn rules_of_the_definitions() {
     let refused = |spec: Value, old: Option<Value>| -> String {
         let of = |spec: Value| -> RocketTopic {
-            let object = json!({"apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketTopic", "metadata": {"name": "orders.v1"}, "spec": spec});
+            let object = json!({"apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketTopic", "metadata": {"name": "orders.v1"}, "spec": spec});
             serde_json::from_value(object).unwrap()
         };
         let new = of(spec);

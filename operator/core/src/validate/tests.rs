@@ -15,7 +15,7 @@ fn cluster(spec: Value) -> RocketCluster {
 
 fn named(name: &str, spec: Value) -> RocketCluster {
     serde_json::from_value(json!({
-        "apiVersion": "rocketcluster.io/v1alpha1",
+        "apiVersion": "rocketcluster.io/v1beta1",
         "kind": "RocketCluster",
         "metadata": {"name": name, "namespace": "shop"},
         "spec": spec,

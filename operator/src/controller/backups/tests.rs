@@ -52,7 +52,7 @@ async fn a_backup_is_complete_when_each_master_has_saved_its_store_and_goes_when
     fake.insert(
         "rocketbackups",
         json!({
-        "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketBackup",
+        "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketBackup",
         "metadata": {"name": "before", "namespace": "shop", "uid": "u1", "generation": 1},
         "spec": {"cluster": "demo", "keep": "1h"}}),
     );

@@ -208,7 +208,7 @@ fn apply(fake: &FakeKube, plural: &str, name: &str, spec: Value) {
         _ => "RocketConsumerGroup",
     };
     let object = json!({
-        "apiVersion": "rocketcluster.io/v1alpha1", "kind": kind, "spec": spec,
+        "apiVersion": "rocketcluster.io/v1beta1", "kind": kind, "spec": spec,
         "metadata": {"name": name, "namespace": "shop", "uid": format!("uid-{name}"), "generation": 1, "creationTimestamp": "2026-01-01T00:00:00Z"},
         "status": operator_core::api::initial_status(),
     });
