@@ -4,6 +4,7 @@ mod access;
 mod backup;
 mod console;
 mod disruption_budget;
+mod duration;
 mod failover;
 mod metadata_status;
 mod migration;
@@ -17,6 +18,7 @@ mod rocket_consumer_group;
 mod rocket_topic;
 mod rocket_user;
 mod scaling;
+mod secret_reference;
 mod security;
 mod status;
 mod updates;
@@ -27,6 +29,7 @@ pub use access::{ExternalAccessSpec, ExternalAccessType, ExternalTrafficPolicy, 
 pub use backup::{BackupSpec, RestoreDrillSpec, RestoreDrillStatus, RestoreSpec};
 pub use console::{AuthProxySpec, ConsoleIngressSpec, ConsoleSpec, ConsoleStatus};
 pub use disruption_budget::DisruptionBudgetSpec;
+pub use duration::{DurationSpec, ParseDurationError};
 pub use failover::{DataDurability, ElectionStatus, FailoverSpec};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinition, JSON, JSONSchemaProps, JSONSchemaPropsOrArray, JSONSchemaPropsOrBool,
@@ -53,6 +56,7 @@ pub use rocket_topic::{
 };
 pub use rocket_user::{PermissionDecision, RocketUser, RocketUserSpec, UserAction, UserPermission};
 pub use scaling::{ScaleInSpec, ScaleInStatus, ScaleInStep};
+pub use secret_reference::SecretReference;
 pub use security::{
     AuthenticationSpec, MAX_RENEWAL_GENERATION, RenewalSpec, SecurityEnforcementMode, SecuritySpec,
     TlsSpec,

@@ -1,0 +1,88 @@
+//! The one way in which the API writes a length of time.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::str::FromStr;
+
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::{Deserialize, Serialize};
+
+/// The units with their lengths in seconds.
+const UNITS: [(char, u32); 4] = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)];
+/// The most digits of the number.
+const MAX_DIGITS: usize = 7;
+
+/// A whole number and a unit, such as `30s`, `5m`, `12h` or `7d`. It is written as it was read.
+///
+/// The schema has a pattern instead of `format: duration`, which reads `1.5d` as five days.
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[serde(try_from = "String", into = "String")]
+pub struct DurationSpec {
+    amount: u32,
+    unit: (char, u32),
+}
+
+/// A text that is no [`DurationSpec`].
+#[derive(Debug, thiserror::Error)]
+#[error("\"{0}\" is not a whole number with one of the units s, m, h and d, such as 30s or 7d")]
+pub struct ParseDurationError(String);
+
+impl DurationSpec {
+    /// The length in seconds.
+    pub fn as_secs(self) -> i64 {
+        i64::from(self.amount) * i64::from(self.unit.1)
+    }
+}
+
+impl FromStr for DurationSpec {
+    type Err = ParseDurationError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let with_unit = |unit: (char, u32)| {
+            let digits = text.strip_suffix(unit.0)?;
+            let amount: u32 = digits.parse().ok()?;
+            // No sign and no leading zero.
+            (digits.len() <= MAX_DIGITS && amount.to_string() == digits)
+                .then_some(Self { amount, unit })
+        };
+        (UNITS.into_iter().find_map(with_unit)).ok_or_else(|| ParseDurationError(text.to_owned()))
+    }
+}
+
+impl fmt::Display for DurationSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.amount, self.unit.0)
+    }
+}
+
+impl TryFrom<String> for DurationSpec {
+    type Error = ParseDurationError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
+    }
+}
+
+impl From<DurationSpec> for String {
+    fn from(duration: DurationSpec) -> Self {
+        duration.to_string()
+    }
+}
+
+impl JsonSchema for DurationSpec {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> Cow<'static, str> {
+        "Duration".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({
+            "type": "string",
+            "maxLength": MAX_DIGITS + 1,
+            "pattern": "^(0|[1-9][0-9]*)[smhd]$",
+        })
+    }
+}
