@@ -24,6 +24,7 @@ use http::{Method, Request, Response, StatusCode};
 use kube::Client;
 use kube::client::Body;
 use operator_core::build::config_hash;
+use operator_core::plan::lending::MemberIdentity;
 use operator_core::plan::scaling::PlannedMetadataCopy;
 use operator_core::plan::{
     ObservedRaftMember, ObservedRaftPeer, ObservedServerStatus, ObservedSlave,
@@ -119,6 +120,8 @@ pub(crate) struct FakeKubeState {
     pub(crate) taken_ports: BTreeSet<i64>,
     /// Why a StatefulSet can create no pods, by its name.
     pub(crate) no_pods: BTreeMap<String, String>,
+    /// The limit of a ResourceQuota on pods.
+    pub(crate) max_pods: Option<usize>,
     /// Volumes that outlive their claims and wait for the next ones, by the name of the claim.
     reserved_volumes: BTreeMap<String, String>,
 }
@@ -287,6 +290,10 @@ impl FakeKube {
             .collect();
         state.run_deployments();
         state.release_claims();
+        state.run_checks();
+        state
+            .no_pods
+            .retain(|_, why| why != bad_changes::OVER_QUOTA);
         let (mut wanted, mut away, mut keep) = (0, 0, BTreeSet::new());
         for (key, mut set) in sets {
             let revision = config_hash(&serde_json::to_vec(&set["spec"]["template"]).unwrap());
@@ -309,9 +316,12 @@ impl FakeKube {
                 let mut pod = match there {
                     Some(mut pod) => {
                         pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": set["metadata"]["name"], "uid": set["metadata"]["uid"]}]);
-                        if let Some(failure) = bad_changes::failure_of(&pod) {
+                        if let Some(failure) = state.failure_of(&pod) {
                             bad_changes::set_state(&mut pod, &failure);
                         } else {
+                            if let Some(status) = pod["status"].as_object_mut() {
+                                status.remove("containerStatuses");
+                            }
                             pod["metadata"]["annotations"]["alive"] = json!("yes");
                             let ready = if ready { "True" } else { "False" };
                             pod["status"]["conditions"] =
@@ -320,6 +330,10 @@ impl FakeKube {
                         pod
                     }
                     None if state.no_pods.contains_key(&key.2) || !state.has_file(&name) => {
+                        continue;
+                    }
+                    None if state.is_at_quota() => {
+                        (state.no_pods).insert(key.2.clone(), bad_changes::OVER_QUOTA.to_owned());
                         continue;
                     }
                     None => state.new_pod(&set, &revision, &name),
@@ -902,7 +916,11 @@ impl FakeKubeState {
 
     fn create(&mut self, plural: &str, mut body: Value) -> Response<Body> {
         if plural == bad_changes::IMAGE_CHECKS {
-            self.run_image_check(&mut body);
+            if self.is_at_quota() {
+                return failure(403, bad_changes::OVER_QUOTA);
+            }
+            body["metadata"]["uid"] = json!(format!("uid-{}", self.number()));
+            self.run_check(&mut body);
         }
         let key = key(plural, body["metadata"]["name"].as_str().unwrap());
         self.writes.push(format!("POST {plural}/{}", key.2));
@@ -1160,9 +1178,15 @@ impl ClusterAdmin for FakeKube {
         self.state().source_report(&target.broker_name)
     }
 
-    async fn is_elected(&self, broker: &str, _: bool) -> bool {
+    async fn is_elected(&self, broker: &str, identity: &MemberIdentity) -> bool {
+        let pod = match identity {
+            MemberIdentity::DLedger { group, id } => format!("demo-{group}-{}", &id[1..]),
+            MemberIdentity::Failover {
+                broker_name, id, ..
+            } => format!("demo-{broker_name}-{}", id - 1),
+        };
         let state = self.state();
-        is_master(&state.replication(&state.pod_at(broker)))
+        state.pod_at(broker) == pod && is_master(&state.replication(&pod))
     }
 
     async fn check_send(&self, master: &str, _: &str) -> Result<(), AdminRequestError> {

@@ -1,7 +1,7 @@
 //! No step of the operator completes a deletion that the spec does not ask for.
 
 use anyhow::{Context as _, Result, ensure};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::ResourceExt as _;
 use operator_core::api::{RocketCluster, ScaleInStep};
 use serde_json::json;
@@ -114,4 +114,86 @@ pub(crate) async fn a_scale_in_outlives_its_cluster(space: TestNamespace) -> Res
     wait_for_drain().await?;
     space.wait_ready("demo").await?;
     clients.consume(NAMESRV, TOPIC, COUNT).await.map(drop)
+}
+
+/// `kubectl scale` stops a dledger group, and the operator starts it again with its messages. Only
+/// its own scale-in deletes a volume.
+pub(crate) async fn a_group_that_is_scaled_by_hand_comes_back(space: TestNamespace) -> Result<()> {
+    const POD: &str = "demo-broker-0-0";
+    const COUNT: u32 = 20;
+    let storage = json!({"size": "1Gi", "whenScaled": "Delete"});
+    let mut manifest = cluster("demo", "dledger", json!({"storage": storage}));
+    manifest["spec"]["nameServer"] = json!({"replicas": 2, "storage": storage});
+    space.apply(&manifest).await?;
+    let clients = space.clients(None).await?;
+    space.wait_ready("demo").await?;
+    clients.produce(NAMESRV, "kept", COUNT).await?;
+
+    // Otherwise the operator may be faster than Kubernetes.
+    let pause = async |paused: bool| {
+        let change = json!({"spec": {"paused": paused}});
+        space.patch("demo", &change).await
+    };
+    pause(true).await?;
+    wait_until("the pause", async || {
+        condition(&space.get("demo").await?, "Progressing", "False")
+            .and_then(|message| message.find("paused").context(message))
+    })
+    .await?;
+    let scale = ["scale", "statefulset", "demo-broker-0", "--replicas=0"];
+    space.kubectl(&scale).await?;
+    wait_until("the brokers to be gone", async || {
+        let left = space.list::<Pod>("rocketcluster.io/group=0").await?;
+        ensure!(left.is_empty(), "{} pods are left", left.len());
+        Ok(())
+    })
+    .await?;
+    pause(false).await?;
+    space.wait_ready("demo").await?;
+    ensure!(is_ready(&space.get::<Pod>(POD).await?));
+    clients.consume(NAMESRV, "kept", COUNT).await?;
+
+    let fewer = json!({"spec": {"nameServer": {"replicas": 1}}});
+    space.patch("demo", &fewer).await?;
+    wait_until("a claim to go with its name server", async || {
+        let selector = "rocketcluster.io/component=namesrv";
+        let left = space.list::<PersistentVolumeClaim>(selector).await?;
+        ensure!(left.len() == 1, "{} claims are left", left.len());
+        Ok(())
+    })
+    .await
+}
+
+/// A variable refers to a Secret that comes after the rollback. The same spec is tried again.
+pub(crate) async fn a_late_secret_ends_a_rollback(space: TestNamespace) -> Result<()> {
+    const POD: &str = "demo-broker-0-0";
+    space
+        .apply(&cluster("demo", "single-master", json!({})))
+        .await?;
+    space.wait_ready("demo").await?;
+    let variable =
+        json!({"name": "DB", "valueFrom": {"secretKeyRef": {"name": "db", "key": "url"}}});
+    let change = json!({"spec": {"broker": {"pod": {"env": [variable]}}}});
+    space.patch("demo", &change).await?;
+    let runs_with_variable = async || {
+        let pod = space.get::<Pod>(POD).await?;
+        ensure!(is_ready(&pod), "{POD} is not ready");
+        let env = json!(pod.spec.context("no spec")?.containers[0].env);
+        anyhow::Ok(env.as_array().is_some_and(|all| all.contains(&variable)))
+    };
+    wait_until("the rollback", async || {
+        let message = condition(&space.get("demo").await?, "Degraded", "True")?;
+        ensure!(message.contains("last good settings"), "{message}");
+        ensure!(!runs_with_variable().await?);
+        Ok(())
+    })
+    .await?;
+    let secret = ["create", "secret", "generic", "db", "--from-literal=url=x"];
+    space.kubectl(&secret).await?;
+    wait_until("the second attempt", async || {
+        ensure!(runs_with_variable().await?, "{POD} lacks the variable");
+        condition(&space.get("demo").await?, "Degraded", "False")
+    })
+    .await
+    .map(drop)
 }

@@ -24,7 +24,10 @@ use crate::backup::{
 use crate::clients::JAVA;
 use crate::console::a_console_comes_shows_the_cluster_and_goes;
 use crate::credentials::credentials_are_renewed_under_load;
-use crate::deletions::{a_deleted_claim_is_kept_and_saved, a_scale_in_outlives_its_cluster};
+use crate::deletions::{
+    a_deleted_claim_is_kept_and_saved, a_group_that_is_scaled_by_hand_comes_back,
+    a_late_secret_ends_a_rollback, a_scale_in_outlives_its_cluster,
+};
 use crate::disaster::the_same_file_restores_a_lost_namespace;
 use crate::failover::a_slave_takes_over_from_a_lost_machine;
 use crate::kubernetes::{
@@ -107,6 +110,8 @@ scenarios! {
     deleted_broker_pod_comes_back_as_it_was;
     a_deleted_cluster_leaves_only_what_it_should;
     a_scale_in_outlives_its_cluster;
+    a_group_that_is_scaled_by_hand_comes_back;
+    a_late_secret_ends_a_rollback;
     a_deleted_claim_is_kept_and_saved;
     single_master_serves_stock_clients;
     multi_master_serves_stock_clients;

@@ -24,6 +24,7 @@ pub(crate) fn healthy(cluster: &ValidatedClusterSpec) -> ObservedCluster {
     let objects = build(cluster);
     let mut observed = ObservedCluster {
         stateful_sets: objects.stateful_sets.clone(),
+        records: objects.records.clone(),
         name_server_ip: Some("10.96.0.9".to_owned()),
         ..ObservedCluster::default()
     };

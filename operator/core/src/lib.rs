@@ -3,7 +3,8 @@
 //! [`api`] has the types that users write. [`validate`] turns a spec into a
 //! [`ValidatedClusterSpec`](validate::ValidatedClusterSpec), which has passed all checks. [`build`]
 //! makes its Kubernetes objects. [`plan`] decides what may be done now, with a reason for
-//! everything that must wait. [`upgrade_queue`] decides which cluster takes over what a new version
+//! everything that must wait, and keeps what the next plan has to know in a [`record`].
+//! [`upgrade_queue`] decides which cluster takes over what a new version
 //! of the operator changes. [`status`] reports to the user. [`topics`] does the same for topics and
 //! consumer groups. [`security`] has the content of the Secrets. All of this is pure: no client, no
 //! clock, no async. The operator carries out a plan on Kubernetes; `rocketctl` uses the same
@@ -19,6 +20,7 @@ pub mod keys;
 pub mod names;
 pub mod plan;
 pub mod ports;
+pub mod record;
 pub mod security;
 pub mod spec_hash;
 pub mod status;

@@ -1,27 +1,12 @@
 //! Decides what may be done now, and says why everything else must wait.
 //!
-//! Each reconcile makes a new plan from what it observes; nothing is remembered from earlier ones.
+//! Each reconcile makes a new plan from what it observes, and from the [`record`](crate::record)
+//! of the last one.
 //! A plan has all objects to apply. Invariant: it restarts at most **one** pod of a group, and the
 //! next ones only when all pods are ready and registered again. Clusters with four groups or more
 //! restart brokers of several groups together. A change that is refused becomes a
 //! [`RejectedSpecChange`], whose message appears in a condition and an event. Every disruptive step
 //! has passed the rules in `gate`.
-//!
-//! Order of a rolling restart:
-//! 1. Pods that are outdated and not ready: they serve nobody, and the new settings may repair
-//!    them. But if a pod of the same kind is unhealthy *with* the new settings, no other pod
-//!    restarts, so that a bad change stops at one pod. Brokers also wait for healthy name servers:
-//!    without one they are unready, yet still serve.
-//! 2. Name servers, then one broker group after the other. Within a group: brokers that are behind,
-//!    then slaves and followers from the highest ordinal down, and the master last. An elected
-//!    leader is last even if it is not ready.
-//!
-//! A ready pod restarts only when it is its turn. If it does not answer the operator, it may still
-//! serve clients. A broker is healthy when it is registered and has caught up with its master; so a
-//! master restarts only when others have all its messages. Invariant: no restart leaves a dledger
-//! group without a majority of members that are up and caught up. With failover, a master hands
-//! over before it restarts; only while failover is turned on or off do several brokers of a group
-//! restart together.
 
 mod dynamic_config;
 mod failover;
@@ -38,11 +23,13 @@ mod rebuild;
 mod resize;
 mod retention;
 mod rollback;
+mod rolling_restart;
 pub mod scaling;
 mod security;
 mod send_check;
 mod terminating_claims;
 mod update;
+mod waiting;
 
 use std::collections::BTreeMap;
 
@@ -66,15 +53,15 @@ pub use security::{SECRET_NOT_USABLE, effective_security};
 pub use send_check::required_send_checks;
 pub use terminating_claims::postpone_stops;
 pub use update::settings_version;
+pub use waiting::{WaitReason, Waits};
 
-use self::gate::{GatedStep, SafetyGate, StepRisk};
 use self::group::{MAX_LAG_BYTES, ObservedBrokerGroup, describe_lag};
-use self::parallel_restart::{RestartCanaryStatus, RestartCandidate};
+use self::rolling_restart::{RollingRestartPlan, plan_rolling_restart};
 use self::scaling::ScalingPlan;
 use crate::api::{BrokerStatusRole, ClusterMode};
 use crate::build::{
-    CLAIM, ClusterComponent, DesiredKubeObjects, LABEL_COMPONENT, config_hash, configured_role,
-    disruption_budget, replication_port,
+    CLAIM, ClusterComponent, DesiredKubeObjects, LABEL_COMPONENT, config_hash, disruption_budget,
+    replication_port,
 };
 use crate::names;
 use crate::upgrade_queue::PendingUpgrade;
@@ -112,7 +99,7 @@ impl ReconcilePlan {
     /// Nothing is being changed, and nothing is waited for.
     pub fn is_converged(&self) -> bool {
         self.outdated.is_empty()
-            && self.waiting.is_none()
+            && self.waiting.is_empty()
             && self.disruption.is_none()
             && self.scaling.is_converged()
             && self.migration.is_converged()
@@ -127,17 +114,15 @@ pub struct ReconcilePlan {
     /// All objects, to be applied in this order. All other objects of the cluster are to be
     /// deleted.
     pub objects: DesiredKubeObjects,
-    /// The pods that check new images. All other such pods are to be deleted.
+    /// The pods that check new images or settings. All other such pods are to be deleted.
     pub image_checks: Vec<Pod>,
-    /// The objects record something new about good and bad settings.
+    /// The objects record something new.
     pub changes_record: bool,
     pub disruption: Option<DisruptivePlanStep>,
     /// All pods with old settings, in the order in which they will restart.
     pub outdated: Vec<OutdatedPod>,
     /// What the next step is waiting for.
-    pub waiting: Option<String>,
-    /// Whether the next restart waits because it would leave a group without a majority.
-    pub at_risk: bool,
+    pub waiting: Waits,
     pub refusals: Vec<RejectedSpecChange>,
     /// Keys to set in running brokers.
     pub configure: Vec<BrokerConfigUpdate>,
@@ -300,9 +285,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     let acts = !cluster.paused && !held;
     let may_scale = acts && !cluster.hibernated;
     let wanted_groups = cluster.broker.groups;
-    // While a cluster moves in, each group gets its topics from its old master.
-    let has_own_groups = cluster.broker.migration.is_none();
-    let scaling = scaling::scale(&mut cluster, observed, may_scale && has_own_groups);
+    let scaling = scaling::scale(&mut cluster, observed, may_scale);
     let migration = migration::advance(&mut cluster, observed, may_scale, &mut refusals);
     let staged = if held {
         resize::BrokerGroupResizePlan::default()
@@ -316,7 +299,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         resize::plan_resize(&mut cluster, observed)
     };
     refusals.extend(staged.refusals);
-    let images = if may_scale {
+    let images = if acts {
         image_check::decide(&cluster, observed, |image| guard.is_good(image))
     } else {
         image_check::ImageCheckPlan::default()
@@ -328,7 +311,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         failover::FailoverRolloutPlan::default()
     };
     let (mut objects, update) = update::build_effective(&cluster, observed);
-    images.hold_templates(observed, &mut objects);
+    images.hold_templates(&mut objects);
     refusals.extend(images.refusal);
     if cluster.hibernated {
         hibernate::stop_all(&mut objects);
@@ -336,7 +319,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     objects.pod_disruption_budgets = disruption_budget::build(&cluster, |name| {
         (observed.pod(name)).is_some_and(|pod| pod.ignored && !pod.ready)
     });
-    scaling::lost::annotate(&cluster, observed, wanted_groups, &mut objects);
+    scaling::lost::record(&cluster, observed, wanted_groups, &mut objects);
     let claim_updates = retention::apply(&cluster, observed, scaling.released, &mut objects);
     let grow = keep_claims(&mut objects, observed, &mut refusals);
     refusals.extend(
@@ -354,7 +337,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     if may_scale {
         refusals.extend(guard.review(&cluster, observed, &objects, &roll));
     }
-    let changes_record = guard.store(&cluster, observed, &mut objects);
+    let start_checks = guard.finish(&cluster, &roll, &mut objects);
+    objects.write_records();
     let resizes = if staged.step.is_some() || !cluster.broker.staged.is_empty() {
         Some("the size of broker groups is changing")
     } else if rollout.waiting.is_some() {
@@ -373,11 +357,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     // First, so that their commands are not cut off.
     let claims = terminating_claims::protect(&cluster, observed, &roll.outdated, &mut objects);
     let refusals = [claims, refusals].concat();
-    let restarts: Vec<_> = roll
-        .restart
-        .into_iter()
-        .chain(roll.parallel_restarts)
-        .collect();
+    let restarts = roll.restarts;
     debug_assert!(
         (restarts.iter())
             .all(|a| (restarts.iter()).all(|b| a == b || a.stateful_set != b.stateful_set)),
@@ -386,6 +366,18 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     let promotion = migration::promotion(&cluster, observed, &roll.outdated);
     let restart = |pods: Vec<_>| (!pods.is_empty()).then_some(DisruptivePlanStep::Restart(pods));
     let change = |step: Option<_>| step.map(DisruptivePlanStep::ChangeMembers);
+    let mut waiting = Waits::from_iter([
+        (WaitReason::Migration, migration.waiting.clone()),
+        (WaitReason::ClaimTerminating, postponed),
+        (WaitReason::Resize, staged.waiting),
+        (WaitReason::ImageCheck, images.waiting),
+        (WaitReason::SendCheck, send_check::waiting(&cluster)),
+        (WaitReason::Failover, rollout.waiting),
+        (WaitReason::ScaleOut, scaling.waiting.clone()),
+        (WaitReason::Fence, unfenced),
+        (WaitReason::Secret, observed.unusable_tls_secret.clone()),
+    ]);
+    waiting.merge(roll.waiting);
     let plan = ReconcilePlan {
         disruption: restart(failover::mode_restarts(&cluster, observed))
             .or(restart(Vec::from_iter(promotion)))
@@ -396,26 +388,12 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
             .or_else(|| change(failover::forget_unused(&cluster, observed)))
             .filter(|_| acts),
         outdated: roll.outdated,
-        at_risk: roll.at_risk,
-        waiting: if roll.at_risk {
-            roll.waiting
-        } else {
-            (migration.waiting.clone())
-                .or(postponed)
-                .or(staged.waiting)
-                .or(images.waiting)
-                .or(roll.waiting)
-                .or_else(|| send_check::waiting(&cluster))
-                .or(rollout.waiting)
-                .or_else(|| scaling.waiting.clone())
-                .or(unfenced)
-                .or_else(|| observed.unusable_tls_secret.clone())
-        },
+        waiting,
         configure: if acts { configure } else { Vec::new() },
         grow,
         claim_updates: if acts { claim_updates } else { Vec::new() },
-        image_checks: images.pods,
-        changes_record,
+        image_checks: [images.pods, start_checks].concat(),
+        changes_record: acts && objects.records != observed.records,
         cluster,
         objects,
         refusals,
@@ -590,253 +568,6 @@ pub(crate) fn volume_size(
         })
         .filter_map(|set| claim_size(set.spec.as_ref()?.volume_claim_templates.as_ref()?))
         .max_by_key(|size| size_bytes(size))
-}
-
-#[derive(Default)]
-struct RollingRestartPlan {
-    restart: Option<PodRestart>,
-    parallel_restarts: Vec<PodRestart>,
-    outdated: Vec<OutdatedPod>,
-    waiting: Option<String>,
-    at_risk: bool,
-}
-
-/// All pods that take part in a rolling restart, in order, and the state of the groups. Brokers
-/// that will be removed are left out: they need no restart, and others need not wait for them.
-fn restart_order(
-    cluster: &ValidatedClusterSpec,
-    observed: &ObservedCluster,
-) -> (Vec<DesiredPod>, Vec<ObservedBrokerGroup>) {
-    let groups: Vec<ObservedBrokerGroup> = (0..cluster.broker.groups)
-        .map(|group| ObservedBrokerGroup::observe(cluster, observed, group))
-        .collect();
-    let mut pods: Vec<DesiredPod> = desired_pods(cluster)
-        .into_iter()
-        .filter(|w| {
-            w.component == ClusterComponent::NameServer
-                || w.ordinal < cluster.broker.replicas_per_group
-        })
-        .collect();
-    // A stable sort, so that the rest of the order is kept: name servers, then group by group.
-    pods.sort_by_cached_key(|w| {
-        let group = group_of(&groups, w);
-        let master = group.and_then(|group| group.master.as_ref());
-        let is_behind = check_healthy(observed, w, group)
-            .is_err_and(|u| u.availability == PodAvailability::Behind);
-        (
-            w.component,
-            w.group,
-            w.component == ClusterComponent::Broker && master == Some(&w.pod),
-            !is_behind,
-        )
-    });
-    (pods, groups)
-}
-
-fn group_of<'a>(
-    groups: &'a [ObservedBrokerGroup],
-    wanted: &DesiredPod,
-) -> Option<&'a ObservedBrokerGroup> {
-    (wanted.component == ClusterComponent::Broker)
-        .then(|| groups.iter().find(|group| group.group == wanted.group))
-        .flatten()
-}
-
-fn plan_rolling_restart(
-    cluster: &ValidatedClusterSpec,
-    objects: &DesiredKubeObjects,
-    observed: &ObservedCluster,
-) -> RollingRestartPlan {
-    let mut roll = RollingRestartPlan::default();
-    // A pod that a user wants to be restarted without the other checks.
-    let mut at_once: Option<PodRestart> = None;
-    // Candidates, the least harmful first: pods that cannot run, pods that are not ready, ready
-    // pods.
-    let mut broken: Option<PodRestart> = None;
-    // A pod whose server runs while another of its containers fails.
-    let mut failing_sidecar: Option<(ClusterComponent, PodRestart)> = None;
-    let mut unwell: Option<(ClusterComponent, PodRestart)> = None;
-    let mut name_server: Option<PodRestart> = None;
-    let mut brokers: Vec<RestartCandidate> = Vec::new();
-    let mut proven = RestartCanaryStatus::default();
-    // The first outdated and ready broker of a group.
-    let mut follower: Option<(i32, PodRestart)> = None;
-    // A step that has begun. Nothing restarts until it is done.
-    let mut on_its_way: Option<String> = None;
-    // An unhealthy pod. Until it is healthy, only a pod that is itself outdated and not ready may
-    // restart.
-    let mut not_well: Option<String> = None;
-    // A restart that would leave a group without a majority.
-    let mut at_risk: Option<String> = None;
-    // A restart that would break another rule.
-    let mut held: Option<String> = None;
-    // Kinds of pods that are unhealthy with the new settings. Restarting more of a kind would
-    // spread the problem.
-    let mut new_and_not_well: Vec<ClusterComponent> = Vec::new();
-    let mut name_servers_healthy = true;
-    // An unhealthy pod, other than a broker that may be waiting for the name servers' new settings.
-    let mut blocks_name_servers = false;
-
-    let gate = SafetyGate::new(cluster, observed);
-    let (pods, groups) = restart_order(cluster, observed);
-    for wanted in pods {
-        let name = &wanted.pod;
-        let group = group_of(&groups, &wanted);
-        let ignored = observed.pod(name).is_some_and(|pod| pod.ignored);
-        let well = if ignored {
-            Ok(())
-        } else {
-            check_healthy(observed, &wanted, group)
-        };
-        name_servers_healthy &= wanted.component != ClusterComponent::NameServer || well.is_ok();
-        let Some(pod) = observed.pod(name).filter(|pod| !pod.terminating) else {
-            on_its_way = on_its_way.or(well.err().map(|unwell| unwell.why));
-            continue;
-        };
-        let Some(revision) = target_revision(observed.stateful_set(&wanted.stateful_set)) else {
-            on_its_way.get_or_insert_with(|| revision_pending_message(&wanted.stateful_set));
-            continue;
-        };
-        let is_master = group.is_some_and(|group| group.master.as_ref() == Some(name))
-            || configured_role(cluster, wanted.group, wanted.ordinal)
-                == Some(BrokerStatusRole::Master);
-        let asked = || pod.restart.map(|_| "a user asked for it".to_owned());
-        let moved =
-            || stale_address(observed, pod).map(|_| "its Service has a new address".to_owned());
-        // Its container would read the old file again, but only after a growing pause.
-        let failed = (pod.trouble.is_some() && cluster.rollout.failed_pods.contains(&pod.uid))
-            .then(|| "it returns to the last good settings".to_owned());
-        let why = failed
-            .or_else(|| outdated(objects, pod, &revision))
-            .or_else(asked)
-            .or_else(moved)
-            .or_else(|| {
-                let claim = observed.claims.get(name).filter(|c| c.needs_remount);
-                claim.map(|_| "its file system grows only when it is mounted again".to_owned())
-            });
-        // A broker that is behind serves nobody. If it has to restart anyway, pods before it need
-        // not wait for it.
-        if let Err(unwell) = &well
-            && (unwell.availability != PodAvailability::Behind || why.is_none())
-        {
-            not_well.get_or_insert_with(|| unwell.why.clone());
-            blocks_name_servers |= pod.failover_status().is_none_or(|own| own.has_controller);
-        }
-        let Some(why) = why else {
-            if well.is_err() {
-                new_and_not_well.push(wanted.component);
-            } else if wanted.component == ClusterComponent::Broker && !ignored {
-                proven.master |= is_master;
-                proven.slave |= !is_master;
-            }
-            continue;
-        };
-        roll.outdated.push(OutdatedPod {
-            pod: name.clone(),
-            why: why.clone(),
-        });
-        if let Err(blocker) = gate.check(GatedStep::StopPod(&wanted)) {
-            held.get_or_insert(blocker.why);
-            continue;
-        }
-        if pod.restart == Some(PodRestartUrgency::Now) {
-            at_once.get_or_insert_with(|| PodRestart {
-                pod: name.clone(),
-                evict: false,
-                uid: pod.uid.clone(),
-                why,
-                stateful_set: wanted.stateful_set.clone(),
-                revision,
-            });
-            continue;
-        }
-        if group.is_some()
-            && let Err(blocker) = gate.check(GatedStep::RestartBroker(&wanted, pod))
-        {
-            match blocker.risk {
-                StepRisk::Quorum => at_risk.get_or_insert(blocker.why),
-                _ => held.get_or_insert(blocker.why),
-            };
-            continue;
-        }
-        let restart = PodRestart {
-            pod: name.clone(),
-            evict: pod.ready,
-            uid: pod.uid.clone(),
-            why,
-            stateful_set: wanted.stateful_set.clone(),
-            revision,
-        };
-        match well.map_err(|unwell| unwell.availability) {
-            Err(PodAvailability::Nothing) if pod.trouble.is_some() && pod.server.is_some() => {
-                failing_sidecar.get_or_insert((wanted.component, restart));
-            }
-            Err(PodAvailability::Nothing) if pod.trouble.is_some() => {
-                broken.get_or_insert(restart);
-            }
-            Err(PodAvailability::Nothing) => {
-                // The leader restarts last, whether it is ready or not.
-                let before = follower.take_if(|(of, _)| {
-                    *of == wanted.group
-                        && group.is_some_and(|g| {
-                            g.elected.is_some() || g.failover.is_some() && is_master
-                        })
-                });
-                let first = before.map_or(restart, |(_, restart)| restart);
-                unwell.get_or_insert((wanted.component, first));
-            }
-            // The pod may still serve clients, and the state of its group is unknown.
-            Err(PodAvailability::Unknown | PodAvailability::Away) => {}
-            Ok(()) | Err(PodAvailability::Behind) => {
-                if wanted.component == ClusterComponent::NameServer {
-                    name_server.get_or_insert(restart);
-                    continue;
-                }
-                if follower.as_ref().is_none_or(|(of, _)| *of != wanted.group) {
-                    follower = Some((wanted.group, restart.clone()));
-                }
-                if brokers.last().is_none_or(|last| last.group != wanted.group) {
-                    brokers.push(RestartCandidate {
-                        group: wanted.group,
-                        is_master,
-                        restart,
-                    });
-                }
-            }
-        }
-    }
-    let unwell = failing_sidecar
-        .into_iter()
-        .chain(unwell)
-        .filter(|(component, _)| !new_and_not_well.contains(component))
-        .find(|(component, _)| *component == ClusterComponent::NameServer || name_servers_healthy)
-        .map(|(_, restart)| restart);
-    roll.restart = if at_once.is_some() {
-        at_once
-    } else if on_its_way.is_some() {
-        None
-    } else {
-        broken.or(unwell)
-    };
-    let is_idle = roll.restart.is_none() && on_its_way.is_none();
-    let is_free = is_idle && not_well.is_none();
-    if is_idle && !blocks_name_servers && name_server.is_some() {
-        let passed = gate.check(GatedStep::RestartNameServer(&roll.outdated));
-        not_well = passed.err().map(|blocker| blocker.why);
-        roll.restart = name_server.filter(|_| not_well.is_none());
-    } else if is_free && !brokers.is_empty() {
-        let mut chosen = parallel_restart::choose(cluster, &gate, brokers, proven).into_iter();
-        roll.restart = chosen.next();
-        roll.parallel_restarts = chosen.collect();
-    }
-    let at_risk = at_risk.filter(|_| roll.restart.is_none());
-    roll.at_risk = on_its_way.is_none() && at_risk.is_some();
-    roll.waiting = match (on_its_way, at_risk) {
-        // If a pod is missing for long, the message also says how many members are left.
-        (Some(way), Some(risk)) => Some(format!("{way}; {risk}")),
-        (way, risk) => way.or(risk).or(not_well).or(held),
-    };
-    roll
 }
 
 /// The revision that pods should have; `None` until Kubernetes has processed the last change.

@@ -285,7 +285,7 @@ fn progressing_condition(
             "Paused",
             "spec.paused is true: the operator changes nothing",
         )
-    } else if cluster.hibernated && plan.waiting.is_none() {
+    } else if cluster.hibernated && plan.waiting.is_empty() {
         let message = "spec.hibernated is true: no pod runs, and all volumes stay";
         ConditionUpdate::new(PROGRESSING, false, "Hibernated", message)
     } else if let Some(DisruptivePlanStep::Rebuild(rebuild)) = &plan.disruption {
@@ -327,11 +327,11 @@ fn progressing_condition(
             },
             format!("{} {}: {}", step.group, step.change, step.why),
         )
-    } else if plan.at_risk {
-        let waiting = plan.waiting.as_deref().unwrap_or_default();
+    } else if plan.waiting.contains(crate::plan::WaitReason::QuorumAtRisk) {
+        let waiting = plan.waiting.message().unwrap_or_default();
         ConditionUpdate::new(PROGRESSING, true, QUORUM_AT_RISK, waiting)
     } else if !plan.outdated.is_empty() {
-        let waiting = plan.waiting.as_deref().unwrap_or("the next look");
+        let waiting = plan.waiting.message().unwrap_or("the next look");
         ConditionUpdate::new(
             PROGRESSING,
             true,
@@ -341,11 +341,11 @@ fn progressing_condition(
                 plural(plan.outdated.len(), "pod")
             ),
         )
-    } else if let (Some(row), None) = (scale_in, &plan.waiting) {
+    } else if let (Some(row), None) = (scale_in, plan.waiting.message()) {
         ConditionUpdate::new(PROGRESSING, true, scale_in::SCALING_IN, row.message.clone())
-    } else if let Some(waiting) = &plan.waiting {
+    } else if let Some(waiting) = plan.waiting.message() {
         let reason = if rolls { ROLLING } else { "Waiting" };
-        ConditionUpdate::new(PROGRESSING, true, reason, waiting.clone())
+        ConditionUpdate::new(PROGRESSING, true, reason, waiting)
     } else {
         ConditionUpdate::new(
             PROGRESSING,
@@ -442,7 +442,7 @@ const ROLLING: &str = "Rolling";
 
 /// Whether a rolling restart goes on. When its last pod is away, no other pod is outdated any more.
 fn is_rolling(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) -> bool {
-    !plan.outdated.is_empty() || plan.waiting.is_some() && reports_rolling(previous)
+    !plan.outdated.is_empty() || !plan.waiting.is_empty() && reports_rolling(previous)
 }
 
 /// Whether a status says that a rolling restart goes on.
@@ -695,11 +695,11 @@ fn waits(
 ) -> Vec<ClusterWaitStatus> {
     let pods = unwell.iter().map(|(w, why)| (w.pod.clone(), why.clone()));
     // There is no wait if the cluster is paused or the change was refused.
-    let step = plan.waiting.as_ref().filter(|step| {
-        !plan.cluster.paused && !plan.held && unwell.iter().all(|(_, why)| why != *step)
+    let step = plan.waiting.message().filter(|step| {
+        !plan.cluster.paused && !plan.held && unwell.iter().all(|(_, why)| why != step)
     });
     // If the message of a step changes, there was progress.
-    let step = step.map(|step| (without_long_numbers(step), step.clone()));
+    let step = step.map(|step| (without_long_numbers(step), step.to_owned()));
     pods.chain(step)
         .take(MAX_WAITS)
         .map(|(what, message)| wait(what, &message, previous, now))

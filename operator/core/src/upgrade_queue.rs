@@ -50,6 +50,11 @@ impl UpgradeBlocker {
             ahead: 0,
         }
     }
+
+    /// No pod runs that could show whether the update works.
+    pub fn hibernated() -> Self {
+        Self::new("Hibernated", "the cluster is hibernated")
+    }
 }
 
 /// Whether the user wants this update at once, whatever other clusters do.

@@ -189,26 +189,12 @@ pub struct ValidatedConsoleSpec {
 /// Why a whole group takes no new messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BrokerGroupCloseReason {
-    /// It is new and does not have all topics and consumer groups yet.
+    /// It has never taken messages, and does not have all topics and consumer groups yet.
+    New,
+    /// It opens when it has all topics and consumer groups. Its volumes may have unread messages.
     Joining,
     /// It will be removed.
     Leaving,
-}
-
-impl BrokerGroupCloseReason {
-    /// The value of [`crate::build::ANNOTATION_CLOSED`].
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Joining => "joining",
-            Self::Leaving => "leaving",
-        }
-    }
-
-    pub fn from_text(text: &str) -> Option<Self> {
-        [Self::Joining, Self::Leaving]
-            .into_iter()
-            .find(|closed| closed.as_str() == text)
-    }
 }
 
 impl ValidatedBrokerSpec {

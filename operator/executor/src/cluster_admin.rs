@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use futures::stream::{self, StreamExt};
 use operator_core::build::{ENABLE_CONTROLLER, ENABLE_CONTROLLER_MODE};
 use operator_core::keys;
+use operator_core::plan::lending::MemberIdentity;
 use operator_core::plan::migration::ObservedSourceBroker;
 use operator_core::plan::scaling::PlannedMetadataCopy;
 use operator_core::plan::{
@@ -21,6 +22,7 @@ use operator_core::plan::{
 };
 use protocol::body::{ClusterInfo, DLedgerState, DLedgerStatus, HARuntimeInfo};
 use protocol::constants::{EXTERNAL_ADDRESSES, ORDER_TOPIC_CONFIG};
+use protocol::controller::ReplicaFailoverStatus;
 use protocol::controller::admin::CleanControllerBrokerDataRequestHeader;
 use remoting::client::{ClientConfig, RemotingClient};
 
@@ -96,9 +98,9 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         target: &SourceToInspect,
     ) -> Result<ObservedSourceBroker, String>;
 
-    /// Whether the broker at `ip:port`, whose group elects its master, says that it is the master.
-    /// This is one small request.
-    async fn is_elected(&self, broker: &str, is_dledger: bool) -> bool;
+    /// Whether the broker at `ip:port`, whose group elects its master, says that it is this member
+    /// and the master. This is one small request.
+    async fn is_elected(&self, broker: &str, identity: &MemberIdentity) -> bool;
 
     /// Sends a message to the master at `ip:port` of this group (`brokerName`), and reads it back.
     async fn check_send(&self, master: &str, group: &str) -> Result<(), AdminRequestError>;
@@ -276,14 +278,16 @@ impl ClusterAdmin for RemotingClusterAdmin {
         migration::inspect(&self.through(&target.name_servers), target).await
     }
 
-    async fn is_elected(&self, broker: &str, is_dledger: bool) -> bool {
-        if is_dledger {
-            let status = self.admin.dledger_status(broker).await;
-            status.is_ok_and(|status| member_from_dledger(&status).leads)
-        } else {
-            let status = self.admin.failover_status(broker).await;
-            status.is_ok_and(|status| status.is_master)
-        }
+    async fn is_elected(&self, broker: &str, identity: &MemberIdentity) -> bool {
+        let master = match identity {
+            MemberIdentity::DLedger { .. } => {
+                (self.admin.dledger_status(broker).await.ok()).and_then(dledger_leader)
+            }
+            MemberIdentity::Failover { .. } => {
+                (self.admin.failover_status(broker).await.ok()).and_then(failover_master)
+            }
+        };
+        master.as_ref() == Some(identity)
     }
 
     async fn check_send(&self, master: &str, group: &str) -> Result<(), AdminRequestError> {
@@ -569,6 +573,23 @@ fn member_from_dledger(status: &DLedgerStatus) -> ObservedRaftMember {
             })
             .collect(),
     }
+}
+
+/// Who a member says that it is, if it leads.
+fn dledger_leader(status: DLedgerStatus) -> Option<MemberIdentity> {
+    (member_from_dledger(&status).leads).then_some(MemberIdentity::DLedger {
+        group: status.group,
+        id: status.self_id,
+    })
+}
+
+/// Who a member says that it is, if it is the master.
+fn failover_master(status: ReplicaFailoverStatus) -> Option<MemberIdentity> {
+    status.is_master.then_some(MemberIdentity::Failover {
+        cluster: status.report.cluster,
+        broker_name: status.report.broker_name,
+        id: status.report.id,
+    })
 }
 
 #[cfg(test)]

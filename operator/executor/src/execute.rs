@@ -8,7 +8,7 @@ use operator_core::build::{BROKER_PORT, NAME_SERVER_PORT};
 use operator_core::plan::migration::SourceConfigUpdate;
 use operator_core::plan::{
     BrokerConfigUpdate, ObservedCluster, PlannedMembershipChange, PlannedMembershipStep,
-    ReconcilePlan, RejectedSpecChange,
+    ReconcilePlan, RejectedSpecChange, WaitReason, Waits,
 };
 use operator_core::ports::host_port;
 use operator_core::{access, names};
@@ -27,12 +27,7 @@ pub struct ClusterEvent {
 #[derive(Debug, Default)]
 pub struct PlanExecutionReport {
     pub events: Vec<ClusterEvent>,
-    /// Why a leader did not change the members of its group.
-    pub members_unchanged: Option<String>,
-    /// Why a step towards another number of groups was not done.
-    pub not_scaled: Option<String>,
-    /// Which addresses for clients outside are not there yet.
-    pub not_announced: Option<String>,
+    pub waiting: Waits,
     /// Settings that brokers refused.
     pub refusals: Vec<RejectedSpecChange>,
 }
@@ -52,11 +47,15 @@ pub async fn execute(
     if let Some(step) = plan.member_step() {
         match executor.change_members(step).await {
             Ok(event) => report.events.push(event),
-            Err(why) => report.members_unchanged = Some(why),
+            Err(why) => (report.waiting).add(WaitReason::MembershipChangeFailed, Some(why)),
         }
     }
-    report.not_scaled = executor.scale().await.err();
-    report.not_announced = executor.publish_external_addresses().await;
+    let (not_scaled, not_announced) = (
+        executor.scale().await.err(),
+        executor.publish_external_addresses().await,
+    );
+    (report.waiting).add(WaitReason::MetadataCopyFailed, not_scaled);
+    (report.waiting).add(WaitReason::ExternalAddress, not_announced);
     executor.configure(&mut report).await;
     executor.configure_sources(&mut report).await;
     report

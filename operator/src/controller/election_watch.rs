@@ -11,7 +11,6 @@ use futures::future::{join_all, select_all};
 use k8s_openapi::api::core::v1::Service;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
-use operator_core::api::ClusterMode;
 use operator_core::build::{BROKER_PORT, LABEL_POD_NAME};
 use operator_core::plan::ReconcilePlan;
 use operator_core::plan::lending::{ElectionWatch, election_watches};
@@ -64,34 +63,24 @@ impl ElectionWatcher {
         }
         tasks.retain(|_, task| !task.is_finished());
         let api = Api::namespaced(client.clone(), &cluster.namespace);
-        let (servers, is_dledger) = (
-            Arc::clone(&seen.servers),
-            cluster.mode == ClusterMode::DLedger,
-        );
+        let servers = Arc::clone(&seen.servers);
         let task = tokio::spawn(async move {
-            let each = watches
-                .iter()
-                .map(|group| watch(&api, &*servers, group, is_dledger));
+            let each = watches.iter().map(|group| watch(&api, &*servers, group));
             let _ = tokio::time::timeout(MAX_WATCH_TIME, join_all(each)).await;
         });
         tasks.insert(key, task);
     }
 }
 
-async fn watch(
-    api: &Api<Service>,
-    servers: &dyn ClusterAdmin,
-    group: &ElectionWatch,
-    is_dledger: bool,
-) {
+async fn watch(api: &Api<Service>, servers: &dyn ClusterAdmin, group: &ElectionWatch) {
     // Each on its own, because one of them may be on the lost machine.
-    let polls = group.candidates.iter().map(|(pod, ip)| {
-        let address = host_port(ip, BROKER_PORT);
+    let polls = group.candidates.iter().map(|candidate| {
+        let address = host_port(&candidate.ip, BROKER_PORT);
         async move {
-            while !servers.is_elected(&address, is_dledger).await {
+            while !servers.is_elected(&address, &candidate.identity).await {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            pod
+            &candidate.pod
         }
         .boxed()
     });

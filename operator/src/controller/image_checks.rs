@@ -77,7 +77,9 @@ pub(super) async fn reconcile(
         };
         match created.during(|| "create it".to_owned()) {
             Err(error) if error.is_permanent() => {
-                return Ok(Some(image_check_failed(pod, &error.to_string())));
+                // The status of a rollback has its cause already.
+                let checks_image = plan.cluster.rollout.image_check.is_some();
+                return Ok(checks_image.then(|| image_check_failed(pod, &error.to_string())));
             }
             created => created?,
         }

@@ -22,7 +22,6 @@ mod upgrade_queue;
 mod volumes;
 mod zones;
 
-use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -42,7 +41,8 @@ use operator_core::api::RocketCluster;
 use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY, MANAGED_BY};
 use operator_core::plan::lending::lend_services;
 use operator_core::plan::{
-    DisruptivePlanStep, ObservedCluster, ReconcilePlan, RejectedSpecChange, plan,
+    DisruptivePlanStep, ObservedCluster, ReconcilePlan, RejectedSpecChange, WaitReason, plan,
+    revision_pending_message,
 };
 use operator_core::status::reports_rolling;
 use operator_core::validate::{ValidatedClusterSpec, validate};
@@ -313,28 +313,16 @@ async fn reconcile_cluster(
     context.elections.renew(&context.client, &plan, &seen);
     if !plan.cluster.paused && !plan.held {
         match execute(context, cluster, &plan, &seen).await {
-            // Pods can be compared with a changed template only after Kubernetes has given it a
-            // revision. Until then the cluster does not count as up to date.
             Ok(done) => {
-                let first = done.changed.first();
-                plan.waiting = plan.waiting.or_else(|| {
-                    first.map(|set| operator_core::plan::revision_pending_message(set))
-                });
-                if let Some(why) = done.requests.members_unchanged {
-                    plan.waiting = Some(why);
+                let refused = [
+                    WaitReason::MembershipChangeFailed,
+                    WaitReason::EvictionRefused,
+                ];
+                if refused.into_iter().any(|why| done.waiting.contains(why)) {
                     plan.disruption = None;
                 }
-                if let Some(why) = done.requests.not_scaled {
-                    plan.waiting = Some(why);
-                }
-                if let Some(why) = done.not_restarted {
-                    plan.waiting = Some(why);
-                    plan.disruption = None;
-                }
-                plan.refusals.extend(done.requests.refusals);
-                plan.refusals.extend(done.volumes.refusals);
-                plan.waiting = plan.waiting.or(done.volumes.waiting);
-                plan.waiting = plan.waiting.or(done.requests.not_announced);
+                plan.waiting.merge(done.waiting);
+                plan.refusals.extend(done.refusals);
             }
             Err(error) => {
                 return report_failure(context, cluster, Some((&plan, &seen.observed)), error)
@@ -367,7 +355,7 @@ async fn observe(
         let age = context.snapshots.age(namespace, name);
         // Whatever is waited for may have happened although no watch reported it.
         let is_fresh =
-            plan.waiting.is_none() || age.is_some_and(|age| age < STALLED_REQUEUE_INTERVAL);
+            plan.waiting.is_empty() || age.is_some_and(|age| age < STALLED_REQUEUE_INTERVAL);
         if is_noop(&plan) && is_fresh {
             return Ok((seen, Some(plan)));
         }
@@ -416,33 +404,21 @@ fn is_noop(plan: &ReconcilePlan) -> bool {
         && !plan.changes_record
 }
 
-/// The result of carrying out a plan.
-#[derive(Default)]
-struct ReconcilePlanOutcome {
-    /// StatefulSets that have changed.
-    changed: BTreeSet<String>,
-    /// The result of the requests to brokers and name servers.
-    requests: PlanExecutionReport,
-    /// Why Kubernetes refused to evict the pod that was to be restarted.
-    not_restarted: Option<String>,
-    /// Volumes that are growing, or cannot.
-    volumes: volumes::VolumeExpansionProgress,
-}
-
 async fn execute(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     plan: &ReconcilePlan,
     seen: &ClusterSnapshot,
-) -> Result<ReconcilePlanOutcome, Error> {
+) -> Result<PlanExecutionReport, Error> {
     let (changed, mut refused) = apply::apply(context, cluster, &plan.objects, seen).await?;
     refused.extend(volumes::update_claims(context, cluster, &plan.claim_updates).await?);
-    let mut done = ReconcilePlanOutcome {
-        requests: operator_executor::execute(&*seen.servers, plan, &seen.observed).await,
-        ..ReconcilePlanOutcome::default()
-    };
-    done.requests.refusals.extend(refused);
-    for event in &done.requests.events {
+    let mut done = operator_executor::execute(&*seen.servers, plan, &seen.observed).await;
+    // Pods can be compared with a changed template only after Kubernetes has given it a revision.
+    // Until then the cluster does not count as up to date.
+    let pending = changed.first().map(|set| revision_pending_message(set));
+    done.waiting.add(WaitReason::Revision, pending);
+    done.refusals.extend(refused);
+    for event in &done.events {
         let (about, kind) = (reference(cluster), EventType::Normal);
         context
             .record_event(&about, kind, event.reason, event.action, &event.note)
@@ -456,25 +432,27 @@ async fn execute(
         .filter(|restart| !changed.contains(&restart.stateful_set));
     let restarted = restarts.map(|restart| apply::restart(context, cluster, restart));
     for refused in future::join_all(restarted).await {
-        done.not_restarted = done.not_restarted.or(refused?);
+        done.waiting.add(WaitReason::EvictionRefused, refused?);
     }
     if let Some(DisruptivePlanStep::Rebuild(broker)) = &plan.disruption
         && !changed.contains(&broker.stateful_set)
     {
-        done.not_restarted = volumes::rebuild(context, cluster, broker).await?;
+        let refused = volumes::rebuild(context, cluster, broker).await?;
+        done.waiting.add(WaitReason::EvictionRefused, refused);
     }
     let refused = image_checks::reconcile(context, plan, &seen.observed).await?;
-    done.requests.refusals.extend(refused);
+    done.refusals.extend(refused);
     apply::prune(context, cluster, &plan.objects, seen).await?;
-    done.volumes = volumes::expand(context, cluster, plan, &seen.observed).await?;
+    let growth = volumes::expand(context, cluster, plan, &seen.observed).await?;
+    (done.waiting).add(WaitReason::VolumeExpansion, growth.waiting);
+    done.refusals.extend(growth.refusals);
     volumes::replace_lost(context, cluster, plan, &seen.observed).await?;
     let refused = volumes::label(context, cluster, &seen.observed).await?;
-    done.requests.refusals.extend(refused);
-    done.changed = changed;
+    done.refusals.extend(refused);
     // Last, so that nothing else waits for the user if somebody refuses the console, as webhooks
     // for Ingresses do.
     match apply::console(context, cluster, &plan.objects, seen).await {
-        Err(error) if error.is_permanent() => done.requests.refusals.push(RejectedSpecChange {
+        Err(error) if error.is_permanent() => done.refusals.push(RejectedSpecChange {
             reason: "ConsoleRefused",
             message: error.to_string(),
         }),

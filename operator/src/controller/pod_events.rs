@@ -14,6 +14,7 @@ use operator_core::api::RocketCluster;
 use operator_core::build::CLAIM;
 use operator_core::plan::{ObservedCluster, desired_pods};
 use operator_core::validate::ValidatedClusterSpec;
+use operator_executor::with_existing_brokers;
 
 use crate::controller::context::ReconcileContext;
 
@@ -37,7 +38,8 @@ pub(super) async fn latest_warnings(
     let api: Api<Event> = Api::namespaced(context.client.clone(), &validated.namespace);
     let now = super::status::now().0.as_second();
     let waiting = cluster.status.iter().flat_map(|status| &status.waiting);
-    let wanted = desired_pods(validated);
+    // A group that is to be removed needs its pods, too.
+    let wanted = desired_pods(&with_existing_brokers(validated, observed));
     let asked = waiting
         .filter(|wait| now - wait.since.0.as_second() >= QUERY_AFTER_SECONDS)
         .filter_map(|wait| {

@@ -30,6 +30,7 @@ use operator_core::plan::{
     ExternalAddresses, ObservedClaim, ObservedCluster, ObservedConsole, ObservedPod,
     PodRestartUrgency, recorded_keys, requested_size,
 };
+use operator_core::record::StatefulSetRecord;
 use operator_core::validate::{ValidatedClusterSpec, size_bytes};
 use operator_executor::{ClusterAdmin, with_existing_brokers};
 use serde::de::DeserializeOwned;
@@ -234,6 +235,8 @@ impl LiveKubeObjects {
             .iter()
             .map(|(name, meta)| (name.clone(), recorded_keys(meta.annotations.as_ref())))
             .collect();
+        let sets = self.stateful_sets.iter().map(|set| &set.metadata);
+        let records = StatefulSetRecord::read_all(sets.chain(config_maps.values()));
         let pods = &self.pods;
         let mut observed = ObservedCluster {
             sources: BTreeMap::new(),
@@ -270,6 +273,7 @@ impl LiveKubeObjects {
             rolls: false,
             external: ExternalAddresses::default(),
             stateful_sets: self.stateful_sets,
+            records,
             // Events are read later, and only for missing pods.
             events: BTreeMap::new(),
         };

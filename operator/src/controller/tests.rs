@@ -12,8 +12,9 @@ mod scaling;
 mod security;
 mod simulation;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use operator_core::record::ANNOTATION_RECORD;
 use operator_core::validate::OperatorDefaults;
 use serde_json::{Value, json};
 
@@ -71,6 +72,11 @@ async fn running(spec: Value) -> (FakeKube, Arc<ReconcileContext>) {
     state.events.clear();
     drop(state);
     (fake, context)
+}
+
+fn record_of(object: &Value) -> Value {
+    let text = object["metadata"]["annotations"][ANNOTATION_RECORD].as_str();
+    serde_json::from_str(text.unwrap()).unwrap()
 }
 
 fn multi_master() -> Value {

@@ -9,7 +9,8 @@ use operator_core::api::RocketCluster;
 use operator_core::plan::ReconcilePlan;
 use operator_core::status;
 use operator_core::upgrade_queue::{
-    PendingUpgrade, UpgradeQueueEntry, is_forced, is_updating, policy_blocker, queue_blocker,
+    PendingUpgrade, UpgradeBlocker, UpgradeQueueEntry, is_forced, is_updating, policy_blocker,
+    queue_blocker,
 };
 
 use super::RocketClusterParseResult;
@@ -30,6 +31,11 @@ pub(super) async fn try_start(
     mut update: PendingUpgrade,
 ) -> Result<Option<PendingUpgrade>, Error> {
     if plan.cluster.paused || plan.held {
+        return Ok(Some(update));
+    }
+    // It could not finish, and all other clusters would wait for it.
+    if plan.cluster.hibernated {
+        update.waits = Some(UpgradeBlocker::hibernated());
         return Ok(Some(update));
     }
     // An earlier reconcile has begun.

@@ -31,7 +31,7 @@ pub(crate) fn budget_of(cluster: &ValidatedClusterSpec, group: i32) -> i32 {
     }
 }
 
-/// All budgets. `is_given_up` tells the brokers that are missing and need not come back.
+/// All budgets. `is_given_up` tells the pods that are missing and need not come back.
 pub(crate) fn build(
     cluster: &ValidatedClusterSpec,
     is_given_up: impl Fn(&str) -> bool,
@@ -39,7 +39,16 @@ pub(crate) fn build(
     let mut budgets = Vec::new();
     if let Some(limit) = cluster.name_server.disruption_budget.limit() {
         let elects = cluster.failover.controllers.is_some();
-        budgets.push(of_stateful_set(cluster, None, limit, elects));
+        let mut budget = of_stateful_set(cluster, None, limit, elects);
+        let ordinals = 0..cluster.name_server.replicas;
+        let pods = ordinals.map(|ordinal| names::name_server_pod(&cluster.name, ordinal));
+        leave_out(
+            &mut budget,
+            pods.map(|pod| is_given_up(&pod)),
+            limit,
+            elects,
+        );
+        budgets.push(budget);
     }
     let Some(limit) = cluster.broker.disruption_budget.limit() else {
         return budgets;
@@ -52,6 +61,11 @@ pub(crate) fn build(
         let mut budget = of_stateful_set(cluster, Some(*first), limit, elects);
         if groups.len() > 1 {
             share(cluster, &mut budget, &groups, limit, &is_given_up);
+        } else {
+            let ordinals = 0..cluster.broker.replicas(*first);
+            let pods = ordinals.map(|ordinal| names::broker_pod(&cluster.name, *first, ordinal));
+            let votes = cluster.mode == ClusterMode::DLedger;
+            leave_out(&mut budget, pods.map(|pod| is_given_up(&pod)), limit, votes);
         }
         budgets.push(budget);
     }
@@ -90,6 +104,27 @@ fn of_stateful_set(
         }),
         ..PodDisruptionBudget::default()
     }
+}
+
+/// Leaves the pods that are given up out of the budget of one StatefulSet; `given_up` has an entry
+/// for each of its pods. If they `vote`, those that are given up do not lower their majority.
+fn leave_out(
+    budget: &mut PodDisruptionBudget,
+    given_up: impl Iterator<Item = bool>,
+    limit: i32,
+    vote: bool,
+) {
+    let (size, missing) = given_up.fold((0, 0), |(size, missing), is_given_up| {
+        (size + 1, missing + i32::from(is_given_up))
+    });
+    if missing == 0 {
+        return;
+    }
+    let majority = if vote { size / 2 + 1 } else { 0 };
+    let needed = (size - missing - limit).max(majority.min(size - limit));
+    let spec = budget.spec.get_or_insert_default();
+    spec.max_unavailable = None;
+    spec.min_available = Some(IntOrString::Int(needed.max(0)));
 }
 
 /// An additional budget, with which Kubernetes does not evict this pod, whether it is ready or not.

@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::apps::v1::StatefulSet;
-
-use super::{ANNOTATION_FAILOVER, CONTROLLER_PORT, DATA_DIR, config_hash, names, security};
+use super::{CONTROLLER_PORT, DATA_DIR, config_hash, names, security};
 use crate::api::{ClusterMode, DataDurability};
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
@@ -16,19 +14,6 @@ pub const CONTROLLER_ADDRESSES: &str = "controllerAddr";
 pub const CONTROLLER_PEERS: &str = "controllerDLegerPeers";
 /// The key of namesrv.conf that turns the controller on.
 pub const ENABLE_CONTROLLER: &str = "enableControllerInNamesrv";
-
-/// The values of [`ANNOTATION_FAILOVER`] for a broker group.
-const STAGE_NOTES: [(FailoverStage, &str); 3] = [
-    (FailoverStage::On(DataDurability::Required), "on"),
-    (FailoverStage::On(DataDurability::Preferred), "preferred"),
-    (FailoverStage::Leaving, "leaving"),
-];
-
-/// The stage that a value of [`ANNOTATION_FAILOVER`] stands for.
-pub(crate) fn noted_stage(note: &str) -> Option<FailoverStage> {
-    let found = STAGE_NOTES.iter().find(|(_, text)| *text == note);
-    found.map(|(stage, _)| *stage)
-}
 
 fn controller_addresses(cluster: &ValidatedClusterSpec) -> impl Iterator<Item = String> {
     (0..cluster.failover.controllers.unwrap_or(0)).map(|ordinal| {
@@ -95,19 +80,6 @@ pub(super) fn broker_dynamic(
         ("totalReplicas", cluster.broker.replicas(group).to_string()),
         ("minInSyncReplicas", copies.to_string()),
     ]))
-}
-
-/// Notes in a StatefulSet how far failover has come.
-pub(super) fn annotate(cluster: &ValidatedClusterSpec, group: Option<i32>, set: &mut StatefulSet) {
-    let note = match group.map(|group| cluster.failover.stage(group)) {
-        None => cluster.failover.controllers.map(|count| count.to_string()),
-        Some(stage) => (STAGE_NOTES.iter().find(|(known, _)| *known == stage))
-            .map(|(_, text)| (*text).to_owned()),
-    };
-    if let Some(note) = note {
-        let annotations = set.metadata.annotations.get_or_insert_default();
-        annotations.insert(ANNOTATION_FAILOVER.to_owned(), note);
-    }
 }
 
 /// The fingerprint of a group, or of the name servers. Each step of failover is a change that the

@@ -1,11 +1,15 @@
-//! The pod that proves that an image can be pulled and run where the servers run.
+//! The pods that prove that an image can be pulled and run where the servers run, and that the
+//! servers' pods could start.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{Affinity, Container, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{
+    Affinity, Container, EnvVar, Pod, PodSpec, PodTemplateSpec, Volume, VolumeMount,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::pod::{container_security, requests};
 use super::{BACKUP, LABEL_COMPONENT, LABEL_GROUP, RESTORE, config_hash, meta, names};
+use crate::record::RevertibleSettings;
 use crate::validate::ValidatedClusterSpec;
 
 /// The value of [`LABEL_COMPONENT`] of these pods, and the beginning of their containers' names. No
@@ -16,10 +20,57 @@ pub const IMAGE_CHECK: &str = "image-check";
 /// program for backups print their versions. Its name changes with everything in it.
 pub(crate) fn image_check_pod(cluster: &ValidatedClusterSpec, set: &StatefulSet) -> Pod {
     let template = set.spec.clone().unwrap_or_default().template;
-    let (given, like) = (
-        template.metadata.unwrap_or_default(),
-        template.spec.unwrap_or_default(),
-    );
+    check_pod(cluster, &template, image_check_spec(cluster, &template))
+}
+
+/// A pod that runs only when Kubernetes has what the pods of `template` need: the Secrets and
+/// ConfigMaps of the `wanted` settings, and room. It has the `good` image, and starts no server.
+pub(crate) fn start_check_pod(
+    cluster: &ValidatedClusterSpec,
+    template: &PodTemplateSpec,
+    wanted: &RevertibleSettings,
+    good: &RevertibleSettings,
+) -> Pod {
+    let like = template.spec.clone().unwrap_or_default();
+    let is_referred = |env: &&EnvVar| {
+        (env.value_from.as_ref())
+            .is_some_and(|from| from.secret_key_ref.is_some() || from.config_map_key_ref.is_some())
+    };
+    // A claim may admit only one pod.
+    let is_shared = |volume: &Volume| {
+        volume.persistent_volume_claim.is_none()
+            && (wanted.pod.volumes.iter()).any(|own| own.name == volume.name)
+    };
+    let volumes = Vec::from_iter(like.volumes.into_iter().flatten().filter(is_shared));
+    let mounts = volumes.iter().map(|volume| VolumeMount {
+        name: volume.name.clone(),
+        mount_path: format!("/{IMAGE_CHECK}/{}", volume.name),
+        ..VolumeMount::default()
+    });
+    let mut spec = image_check_spec(cluster, template);
+    spec.containers.truncate(1);
+    if let Some((container, server)) = spec.containers.first_mut().zip(like.containers.first()) {
+        container.image = Some(good.image.clone());
+        container.env = Some(wanted.pod.env.iter().filter(is_referred).cloned().collect());
+        container.volume_mounts = Some(mounts.collect());
+        if wanted.resources != good.resources {
+            container.resources.clone_from(&server.resources);
+        }
+    }
+    spec.volumes = Some(volumes);
+    if (&wanted.pod.affinity, wanted.pod.anti_affinity)
+        != (&good.pod.affinity, good.pod.anti_affinity)
+    {
+        spec.affinity = like.affinity;
+    }
+    if wanted.pod.priority_class_name != good.pod.priority_class_name {
+        spec.priority_class_name = like.priority_class_name;
+    }
+    check_pod(cluster, template, spec)
+}
+
+fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) -> PodSpec {
+    let like = template.spec.clone().unwrap_or_default();
     let mut others = like
         .containers
         .iter()
@@ -44,7 +95,7 @@ pub(crate) fn image_check_pod(cluster: &ValidatedClusterSpec, set: &StatefulSet)
             termination_message_policy: own.termination_message_policy.clone(),
             ..Container::default()
         });
-    let spec = PodSpec {
+    PodSpec {
         containers: containers.collect(),
         restart_policy: Some("Never".to_owned()),
         termination_grace_period_seconds: Some(1),
@@ -60,7 +111,11 @@ pub(crate) fn image_check_pod(cluster: &ValidatedClusterSpec, set: &StatefulSet)
         enable_service_links: Some(false),
         security_context: like.security_context,
         ..PodSpec::default()
-    };
+    }
+}
+
+fn check_pod(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec, spec: PodSpec) -> Pod {
+    let given = template.metadata.clone().unwrap_or_default();
     let mut labels = given.labels.unwrap_or_default();
     labels.remove(LABEL_GROUP);
     for name in [LABEL_COMPONENT, "app.kubernetes.io/component"] {

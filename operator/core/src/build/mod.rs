@@ -16,7 +16,7 @@ pub(crate) mod console;
 pub(crate) mod disruption_budget;
 pub(crate) mod failover;
 mod image_check;
-pub(crate) mod migration;
+mod migration;
 mod network_policy;
 mod pod;
 pub(crate) mod security;
@@ -35,18 +35,21 @@ pub use failover::{
     CONTROLLER_ADDRESSES, CONTROLLER_PEERS, ENABLE_CONTROLLER, ENABLE_CONTROLLER_MODE,
 };
 pub use image_check::IMAGE_CHECK;
-pub(crate) use image_check::image_check_pod;
+pub(crate) use image_check::{image_check_pod, start_check_pod};
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, Service, ServiceAccount, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::ResourceExt as _;
 pub use security::{enforces_auth, password_rotation_of, tls_of};
+pub(crate) use stateful_set::retention;
 
 use crate::api::{BrokerStatusRole, ClusterMode, ExternalAccessType, GROUP, VERSION};
 use crate::names;
 pub use crate::names::{BACKUP, RESTORE, TLS_VOLUMES};
+use crate::record::{AppliedPodSettings, StatefulSetRecord, StatefulSetRecords, config_hashes};
 use crate::validate::ValidatedClusterSpec;
 
 /// Port of the name servers.
@@ -99,24 +102,8 @@ pub const ANNOTATION_CONFIG_HASH: &str = "rocketcluster.io/config-hash";
 /// longer contains one, the operator sets it back to its default.
 pub const ANNOTATION_DYNAMIC_KEYS: &str = "rocketcluster.io/dynamic-keys";
 
-/// The operator's version that made a StatefulSet's pod template and configuration.
-pub const ANNOTATION_VERSION: &str = "rocketcluster.io/operator-version";
-/// Fingerprint of the spec that they were made from ([`crate::spec_hash`]).
-pub const ANNOTATION_SPEC_HASH: &str = "rocketcluster.io/spec-hash";
-/// The pod template as it was applied. A later version of the operator keeps it until the cluster's
-/// turn, and manual changes are undone with it.
-pub const ANNOTATION_TEMPLATE: &str = "rocketcluster.io/pod-template";
-/// Hashes of the configuration files, by ordinal. Keys that running brokers take do not count.
-pub const ANNOTATION_FILES: &str = "rocketcluster.io/config-files";
-
-/// The size of a StatefulSet whose cluster is hibernated. It gets this size again.
-pub const ANNOTATION_SIZE: &str = "rocketcluster.io/size";
-/// On the StatefulSet of a broker group that takes no new messages: why.
-pub const ANNOTATION_CLOSED: &str = "rocketcluster.io/closed";
-/// On the StatefulSet of a broker group: how far failover has come. On that of the name servers:
-/// how many of them host the controller.
-pub const ANNOTATION_FAILOVER: &str = "rocketcluster.io/failover";
-/// On a volume claim: its broker group was drained or given up, and may be removed.
+/// On a volume claim: its broker group was drained or given up, or has never taken messages. So it
+/// may be removed.
 pub const ANNOTATION_RELEASED: &str = "rocketcluster.io/released";
 /// On a pod: `in-turn` restarts it when the checks of a rolling restart allow it, `now` without
 /// them.
@@ -172,6 +159,8 @@ pub struct DesiredKubeObjects {
     /// changed.
     pub deployments: Vec<Deployment>,
     pub ingresses: Vec<Ingress>,
+    /// One for each StatefulSet. A plan also writes them into the objects.
+    pub records: StatefulSetRecords,
 }
 
 impl DesiredKubeObjects {
@@ -182,6 +171,15 @@ impl DesiredKubeObjects {
             .iter()
             .find_map(|map| map.data.as_ref()?.get(&key))
             .map(String::as_str)
+    }
+
+    /// Writes the records into the StatefulSets and their ConfigMaps.
+    pub(crate) fn write_records(&mut self) {
+        for (set, files) in self.stateful_sets.iter_mut().zip(&mut self.config_maps) {
+            if let Some(record) = self.records.get(&set.name_any()) {
+                record.write(set, files);
+            }
+        }
     }
 }
 
@@ -200,6 +198,7 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
         stateful_sets: vec![stateful_set::name_server(cluster)],
         deployments: Vec::new(),
         ingresses: Vec::new(),
+        records: StatefulSetRecords::new(),
     };
     for group in 0..cluster.broker.groups {
         objects.config_maps.push(broker_config_map(cluster, group));
@@ -219,37 +218,44 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
         .extend(backup::restore_config_map(cluster));
     objects.services.extend(access::services(cluster));
     console::add(cluster, &mut objects);
-    for (set, files) in objects.stateful_sets.iter_mut().zip(&objects.config_maps) {
-        let labels = set.metadata.labels.as_ref();
-        let group = labels.and_then(|all| all.get(LABEL_GROUP)?.parse().ok());
-        let asked = failover::spec_hash(cluster, group);
-        let asked = migration::annotate(cluster, group, set, asked);
-        annotate_origin(set, files, &asked, &cluster.operator_version);
-        failover::annotate(cluster, group, set);
+    for (set, files) in objects.stateful_sets.iter().zip(&objects.config_maps) {
+        (objects.records).insert(set.name_any(), record(cluster, set, files));
     }
     objects
 }
 
-/// Stores in a StatefulSet what it was made from. Its ConfigMap has the same name.
-pub(crate) fn annotate_origin(
-    set: &mut StatefulSet,
+/// What a StatefulSet and its ConfigMap were made from.
+fn record(
+    cluster: &ValidatedClusterSpec,
+    set: &StatefulSet,
     files: &ConfigMap,
-    asked: &str,
-    version: &str,
-) {
-    // Types of k8s-openapi always serialize.
-    let template = set.spec.as_ref().map(|spec| &spec.template);
-    let template = serde_json::to_string(&template).unwrap_or_default();
-    let texts = files.data.iter().flat_map(BTreeMap::values);
-    let hashes: Vec<String> = texts.map(|text| config_hash(text.as_bytes())).collect();
-    let notes = [
-        (ANNOTATION_VERSION, version.to_owned()),
-        (ANNOTATION_SPEC_HASH, asked.to_owned()),
-        (ANNOTATION_TEMPLATE, template),
-        (ANNOTATION_FILES, hashes.join(",")),
-    ];
-    let annotations = set.metadata.annotations.get_or_insert_default();
-    annotations.extend(notes.map(|(name, value)| (name.to_owned(), value)));
+) -> StatefulSetRecord {
+    let group = (set.labels().get(LABEL_GROUP)).and_then(|group| group.parse().ok());
+    let spec_hash = migration::spec_hash(cluster, group, failover::spec_hash(cluster, group));
+    let applied = AppliedPodSettings {
+        operator_version: cluster.operator_version.clone(),
+        spec_hash,
+        template: (set.spec.as_ref().map(|spec| spec.template.clone())).unwrap_or_default(),
+        config_hashes: config_hashes(files.data.as_ref()),
+    };
+    let broker = &cluster.broker;
+    match group {
+        None => StatefulSetRecord {
+            replicas: cluster.name_server.replicas,
+            applied,
+            controllers: cluster.failover.controllers,
+            ..StatefulSetRecord::default()
+        },
+        Some(group) => StatefulSetRecord {
+            replicas: broker.replicas(group),
+            applied,
+            close_reason: broker.closed.get(&group).copied(),
+            failover_stage: cluster.failover.stage(group),
+            migration_stage: (broker.migration.as_ref())
+                .map(|migration| migration.stages.get(&group).cloned().unwrap_or_default()),
+            ..StatefulSetRecord::default()
+        },
+    }
 }
 
 /// The role of a broker by its ordinal; `None` if the master of its group is elected.

@@ -13,10 +13,9 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 
 use super::{
-    ANNOTATION_CLOSED, BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_HTTP_PORT, BROKER_PORT,
-    BROKER_VIP_PORT, CLAIM, CONFIG_DIR, ClusterComponent, NAME_SERVER_EXTERNAL_PORT,
-    NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT, controller_port, meta, names, pod, replication_port,
-    security, selector,
+    BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_HTTP_PORT, BROKER_PORT, BROKER_VIP_PORT,
+    CLAIM, CONFIG_DIR, ClusterComponent, NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_HTTP_PORT,
+    NAME_SERVER_PORT, controller_port, meta, names, pod, replication_port, security, selector,
 };
 use crate::api::{StorageSpec, VolumeRetentionPolicy};
 use crate::validate::ValidatedClusterSpec;
@@ -106,7 +105,7 @@ pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet 
             .unwrap_or_else(|| pod::requests("100m", "128Mi")),
         overrides: &spec.pod,
     });
-    let mut set = stateful_set(
+    stateful_set(
         cluster,
         ClusterComponent::Broker,
         Some(group),
@@ -114,12 +113,7 @@ pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet 
         spec.replicas(group),
         template,
         &spec.storage,
-    );
-    if let Some(closed) = spec.closed.get(&group) {
-        let annotations = set.metadata.annotations.get_or_insert_default();
-        annotations.insert(ANNOTATION_CLOSED.to_owned(), closed.as_str().to_owned());
-    }
-    set
+    )
 }
 
 /// Each pod has its own file.
@@ -157,7 +151,8 @@ fn stateful_set(
             persistent_volume_claim_retention_policy: Some(
                 StatefulSetPersistentVolumeClaimRetentionPolicy {
                     when_deleted: Some(retention(storage.when_deleted)),
-                    when_scaled: Some(retention(storage.when_scaled)),
+                    // `plan::retention` applies `storage.whenScaled`.
+                    when_scaled: Some(retention(VolumeRetentionPolicy::Retain)),
                 },
             ),
             selector: LabelSelector {
@@ -172,7 +167,8 @@ fn stateful_set(
     }
 }
 
-fn retention(retention: VolumeRetentionPolicy) -> String {
+/// The value for a StatefulSet.
+pub(crate) fn retention(retention: VolumeRetentionPolicy) -> String {
     match retention {
         VolumeRetentionPolicy::Retain => "Retain",
         VolumeRetentionPolicy::Delete => "Delete",

@@ -1,6 +1,6 @@
 //! Turns failover on and off in a running cluster, and decides when a master hands over.
 //!
-//! The StatefulSets have a note of how far this has come. Each step begins only when all pods are
+//! The records of the StatefulSets say how far this has come. Each step begins only when all pods are
 //! healthy and have their current settings, so only one group is interrupted at a time.
 //!
 //! On: the name servers get the controller. Then all brokers of a group restart together. Their
@@ -22,20 +22,11 @@ use super::{
     target_revision,
 };
 use crate::api::DataDurability;
-use crate::build::failover::noted_stage;
-use crate::build::{
-    ANNOTATION_FAILOVER, CONTROLLER_PEERS, ClusterComponent, ENABLE_CONTROLLER_MODE,
-};
+use crate::build::{CONTROLLER_PEERS, ClusterComponent, ENABLE_CONTROLLER_MODE};
 use crate::names;
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
-fn note<'a>(observed: &'a ObservedCluster, set: &str) -> Option<&'a str> {
-    let annotations = observed.stateful_set(set)?.metadata.annotations.as_ref()?;
-    annotations.get(ANNOTATION_FAILOVER).map(String::as_str)
-}
-
-/// A value in the file of a pod. Files are applied before the notes, and they stay while a
-/// StatefulSet is made again.
+/// A value in the file of a pod. Files are applied before the record of their StatefulSet.
 pub(super) fn file_value<'a>(
     observed: &'a ObservedCluster,
     set: &str,
@@ -58,13 +49,14 @@ pub fn recorded_controllers(cluster: &str, observed: &ObservedCluster) -> Option
         let peers = file_value(observed, &set, 0, CONTROLLER_PEERS)?;
         peers.split(';').count().try_into().ok()
     };
-    let noted = note(observed, &set).and_then(|count| count.parse().ok());
-    (noted.or_else(in_file)).filter(|count| (1..=crate::api::MAX_NAME_SERVERS).contains(count))
+    let recorded = observed.records.get(&set).and_then(|r| r.controllers);
+    (recorded.or_else(in_file)).filter(|count| (1..=crate::api::MAX_NAME_SERVERS).contains(count))
 }
 
 fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverStage {
     let is_on = |ordinal| file_value(observed, set, ordinal, ENABLE_CONTROLLER_MODE).is_some();
-    match note(observed, set).and_then(noted_stage) {
+    let recorded = observed.records.get(set).map(|r| r.failover_stage);
+    match recorded.filter(|stage| *stage != FailoverStage::Off) {
         Some(stage) => stage,
         None if is_on(1) => FailoverStage::On(DataDurability::Required),
         None if is_on(0) => FailoverStage::Leaving,
@@ -173,7 +165,8 @@ fn check_quiet(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Re
     let (objects, _) = build_effective(cluster, observed);
     let roll = plan_rolling_restart(cluster, &objects, observed);
     let outdated = || Some(format!("{} is to be restarted", roll.outdated.first()?.pod));
-    roll.waiting.clone().or_else(outdated).map_or(Ok(()), Err)
+    let waiting = roll.waiting.message().map(str::to_owned);
+    waiting.or_else(outdated).map_or(Ok(()), Err)
 }
 
 /// The same, and every broker of this group has caught up, even one that a user lets rolling
@@ -412,7 +405,7 @@ mod tests {
         let waits = plan(&cluster, &observed);
         assert_eq!(waits.disruption, None);
         assert_eq!(
-            waits.waiting.unwrap(),
+            waits.waiting.message().unwrap(),
             "demo-namesrv-2 has not joined the controller yet"
         );
         report(&mut observed.pods[0]);
@@ -429,15 +422,10 @@ mod tests {
         };
         let (open, secured) = (spec(Value::Null), spec(json!({"authentication": {}})));
         let name_servers = |observed| {
-            let set = plan(&secured, &observed).objects.stateful_sets.remove(0);
-            let signs = password_rotation_of(&set.spec.unwrap().template.spec.unwrap());
-            (
-                signs,
-                set.metadata
-                    .annotations
-                    .unwrap()
-                    .remove("rocketcluster.io/spec-hash"),
-            )
+            let mut records = plan(&secured, &observed).objects.records;
+            let applied = records.remove("demo-namesrv").unwrap().applied;
+            let signs = password_rotation_of(&applied.template.spec.unwrap());
+            (signs, applied.spec_hash)
         };
         let (before, after) = (
             name_servers(healthy(&open)),

@@ -7,7 +7,8 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 
 use super::gate::may_take_messages;
 use super::{desired_pods, update};
-use crate::build::{DYNAMIC_MARK, DesiredKubeObjects, build};
+use crate::build::{DYNAMIC_MARK, build};
+use crate::record::StatefulSetRecord;
 use crate::validate::ValidatedClusterSpec;
 
 /// The effects of a change, apart from those on objects that restart nothing.
@@ -45,6 +46,7 @@ pub fn forecast(
     };
     let (mut before, after) = (pods(old), pods(new));
     let (old_objects, new_objects) = (build(old), build(new));
+    let live = StatefulSetRecord::read_all(live.iter().map(|set| &set.metadata));
     for (pod, set) in after {
         if before.remove(&pod).is_none() {
             forecast.created.push(pod);
@@ -53,15 +55,14 @@ pub fn forecast(
         let [old_file, new_file] =
             [&old_objects, &new_objects].map(|objects| objects.config_of(&pod).unwrap_or_default());
         let [mut reasons, dynamic_keys] = changed_keys(old_file, new_file);
-        let (from, to) = (find(&old_objects, &set), find(&new_objects, &set));
-        let template = |set: Option<&StatefulSet>| Some(set?.spec.as_ref()?.template.clone());
-        if template(from) != template(to) {
+        let [from, to] = [&old_objects, &new_objects]
+            .map(|objects| objects.records.get(&set).map(|record| &record.applied));
+        if from.map(|from| &from.template) != to.map(|to| &to.template) {
             reasons.push("pod settings".to_owned());
         }
-        let live = (live.iter()).find(|live| live.metadata.name.as_ref() == Some(&set));
-        if let (Some(live), Some(to)) = (live, to)
-            && update::is_pending(live)
-            && update::is_changed(live, to)
+        if let (Some(live), Some(to)) = (live.get(&set), to)
+            && live.pending_update.is_some()
+            && live.applied.spec_hash != to.spec_hash
             && from.map(|from| update::fingerprint(old, from)) != Some(update::fingerprint(new, to))
         {
             reasons.push("the pending update of the operator".to_owned());
@@ -86,10 +87,6 @@ pub fn forecast(
         }
     }
     forecast
-}
-
-fn find<'a>(objects: &'a DesiredKubeObjects, name: &str) -> Option<&'a StatefulSet> {
-    (objects.stateful_sets.iter()).find(|set| set.metadata.name.as_deref() == Some(name))
 }
 
 /// The keys whose values differ: those that need a restart, and those that do not.

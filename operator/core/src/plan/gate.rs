@@ -41,6 +41,8 @@ pub(super) enum GatedStep<'a> {
     MoveQueues(i32),
     /// Delete a closed group.
     RemoveGroup(i32),
+    /// Delete a group without draining it.
+    DiscardGroup(i32),
     /// Delete a group whose master is gone, with its unread messages.
     GiveUpGroup(i32),
     /// Stop the last broker of a group with slaves for good.
@@ -154,6 +156,10 @@ impl<'a> SafetyGate<'a> {
             GatedStep::MoveQueues(group) => self.keeps_keys(group),
             GatedStep::RemoveGroup(group) => {
                 self.is_drained(group)?;
+                self.keeps_retained_claims(group)
+            }
+            GatedStep::DiscardGroup(group) => {
+                self.was_never_open(group)?;
                 self.keeps_retained_claims(group)
             }
             GatedStep::GiveUpGroup(group) => {

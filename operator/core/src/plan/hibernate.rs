@@ -1,10 +1,8 @@
 //! Stops all pods of a cluster and keeps everything else: volumes, addresses, and the size of each
 //! group.
 
-use k8s_openapi::api::apps::v1::StatefulSet;
-
 use super::ObservedCluster;
-use crate::build::{ANNOTATION_SIZE, DesiredKubeObjects};
+use crate::build::DesiredKubeObjects;
 use crate::names;
 use crate::validate::ValidatedClusterSpec;
 
@@ -18,25 +16,9 @@ pub(super) fn keep_sizes(cluster: &mut ValidatedClusterSpec, observed: &Observed
     }
 }
 
-/// Lets every StatefulSet stop its pods. Kubernetes would delete the volumes with them if
-/// `whenScaled` were `Delete`.
+/// Lets every StatefulSet stop its pods. Its record keeps their number.
 pub(super) fn stop_all(objects: &mut DesiredKubeObjects) {
     for set in &mut objects.stateful_sets {
-        let Some(spec) = &mut set.spec else { continue };
-        let size = spec.replicas.replace(0).unwrap_or(0);
-        let policy = &mut spec.persistent_volume_claim_retention_policy;
-        if let Some(policy) = policy {
-            policy.when_scaled = Some("Retain".to_owned());
-        }
-        let annotations = set.metadata.annotations.get_or_insert_default();
-        annotations.insert(ANNOTATION_SIZE.to_owned(), size.to_string());
+        set.spec.get_or_insert_default().replicas = Some(0);
     }
-}
-
-/// The number of pods that a StatefulSet has, or will have when its cluster wakes up.
-pub(super) fn size(set: &StatefulSet) -> Option<i32> {
-    let annotations = set.metadata.annotations.as_ref();
-    let noted = annotations.and_then(|all| all.get(ANNOTATION_SIZE)?.parse().ok());
-    let now = set.spec.as_ref()?.replicas;
-    now.filter(|size| *size > 0).or(noted).or(now)
 }

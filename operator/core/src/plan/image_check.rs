@@ -1,20 +1,18 @@
 //! Proves a new image before any StatefulSet gets it: a pod of its own pulls and runs it.
 //!
-//! Until all such pods have ended well, the StatefulSets keep their templates. So a pod that is
-//! evicted meanwhile does not get the image either.
+//! Until all such pods have ended well, the StatefulSets keep their recorded templates, and a new
+//! group gets the images of the others. So no pod gets the image, whyever it is created.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::{Container, Pod, PodTemplateSpec};
 use kube::ResourceExt as _;
 
 use super::update::build_effective;
 use super::{ObservedCluster, RejectedSpecChange};
-use crate::build::{
-    ANNOTATION_FILES, ANNOTATION_SPEC_HASH, ANNOTATION_TEMPLATE, ANNOTATION_VERSION,
-    DesiredKubeObjects, LABEL_GROUP, image_check_pod,
-};
+use crate::build::{BACKUP, DesiredKubeObjects, LABEL_GROUP, RESTORE, image_check_pod};
+use crate::names;
+use crate::record::AppliedPodSettings;
 use crate::validate::ValidatedClusterSpec;
 
 /// Reason of a condition: a new image cannot be pulled or run.
@@ -32,8 +30,8 @@ pub struct ObservedImageCheck {
 #[derive(Default)]
 pub(super) struct ImageCheckPlan {
     pub(super) pods: Vec<Pod>,
-    /// StatefulSets that keep their templates for now.
-    held: BTreeSet<String>,
+    /// The settings that StatefulSets have for now.
+    held: BTreeMap<String, AppliedPodSettings>,
     pub(super) waiting: Option<String>,
     pub(super) refusal: Option<RejectedSpecChange>,
 }
@@ -51,12 +49,6 @@ pub fn image_check_failed(pod: &Pod, why: &str) -> RejectedSpecChange {
     }
 }
 
-/// The image of a StatefulSet's server.
-fn image_of(set: &StatefulSet) -> Option<&str> {
-    let pod = set.spec.as_ref()?.template.spec.as_ref()?;
-    pod.containers.first()?.image.as_deref()
-}
-
 /// `is_good` tells the images that have worked before.
 pub(super) fn decide(
     cluster: &ValidatedClusterSpec,
@@ -65,25 +57,33 @@ pub(super) fn decide(
 ) -> ImageCheckPlan {
     let mut plan = ImageCheckPlan::default();
     let wanted = [cluster.name_server.image.as_str(), &cluster.broker.image];
-    let mut running = observed.stateful_sets.iter().filter_map(image_of);
-    // Without a ready pod there is nothing to protect, and the image may be the repair.
-    if cluster.skip_image_check
-        || running.all(|image| wanted.contains(&image))
-        || !observed.pods.iter().any(|pod| pod.ready)
-    {
+    let mut recorded = observed.records.values().filter_map(|r| r.applied.image());
+    if cluster.skip_image_check || recorded.all(|image| wanted.contains(&image)) {
         return plan;
     }
+    let name_servers = names::name_server(&cluster.name);
+    let other_group = (observed.records.iter()).find(|(name, _)| **name != name_servers);
     // One pod for the name servers, and one for all broker groups.
     let mut pods = BTreeMap::new();
-    for set in build_effective(cluster, observed).0.stateful_sets {
-        let live = observed.stateful_set(&set.name_any());
-        let images = image_of(&set).zip(live.and_then(image_of));
-        if images.is_some_and(|(new, old)| new != old && !is_good(new)) {
-            let is_broker = set.labels().contains_key(LABEL_GROUP);
+    let mut objects = build_effective(cluster, observed).0;
+    for set in objects.stateful_sets {
+        let (name, is_broker) = (set.name_any(), set.labels().contains_key(LABEL_GROUP));
+        let Some(new) = objects.records.remove(&name).map(|record| record.applied) else {
+            continue;
+        };
+        let old = match (observed.records.get(&name), other_group) {
+            (Some(own), _) => own.applied.clone(),
+            (None, Some((_, other))) if is_broker => with_images_of(&other.applied, new.clone()),
+            (None, _) => continue,
+        };
+        if new.image() != old.image() && !new.image().is_some_and(&is_good) {
             pods.entry(is_broker)
                 .or_insert_with(|| image_check_pod(cluster, &set));
-            plan.held.insert(set.name_any());
+            plan.held.insert(name, old);
         }
+    }
+    if cluster.hibernated {
+        return plan;
     }
     plan.pods = pods.into_values().collect();
     for pod in &plan.pods {
@@ -105,36 +105,44 @@ pub(super) fn decide(
     plan
 }
 
+/// The settings of a new group, with the images that another group has.
+fn with_images_of(other: &AppliedPodSettings, mut new: AppliedPodSettings) -> AppliedPodSettings {
+    fn own_containers(template: &mut PodTemplateSpec) -> (&mut [Container], Vec<&mut Container>) {
+        let pod = template.spec.get_or_insert_default();
+        let servers = pod.containers.len().min(1);
+        let (server, sidecars) = pod.containers.split_at_mut(servers);
+        let others = (sidecars.iter_mut()).chain(pod.init_containers.iter_mut().flatten());
+        let tools = others.filter(|c| [BACKUP, RESTORE].contains(&c.name.as_str()));
+        (server, tools.collect())
+    }
+    let mut running = other.template.clone();
+    let (old, new_containers) = (
+        own_containers(&mut running),
+        own_containers(&mut new.template),
+    );
+    for (container, old) in new_containers.0.iter_mut().zip(old.0) {
+        container.image.clone_from(&old.image);
+    }
+    for (container, old) in (new_containers.1.into_iter()).zip(old.1.iter().cycle()) {
+        container.image.clone_from(&old.image);
+    }
+    new.operator_version.clone_from(&other.operator_version);
+    // With the same fingerprint, the image comes with an update of the operator, and the new group
+    // waits for it like the others. Otherwise no spec asks for this mixture.
+    if new.spec_hash != other.spec_hash {
+        new.spec_hash.clear();
+    }
+    new
+}
+
 impl ImageCheckPlan {
-    /// Lets the StatefulSets keep their templates, and the notes of what these were made from.
-    pub(super) fn hold_templates(
-        &self,
-        observed: &ObservedCluster,
-        objects: &mut DesiredKubeObjects,
-    ) {
+    /// Lets the StatefulSets keep their templates, and their records what these were made from.
+    pub(super) fn hold_templates(&self, objects: &mut DesiredKubeObjects) {
         for set in &mut objects.stateful_sets {
             let name = set.name_any();
-            let Some(live) = observed
-                .stateful_set(&name)
-                .filter(|_| self.held.contains(&name))
-            else {
-                continue;
-            };
-            let noted = live.annotations().get(ANNOTATION_TEMPLATE);
-            let noted = noted.and_then(|text| serde_json::from_str::<PodTemplateSpec>(text).ok());
-            if let (Some(spec), Some(live)) = (&mut set.spec, &live.spec) {
-                spec.template = noted.unwrap_or_else(|| live.template.clone());
-            }
-            for note in [
-                ANNOTATION_VERSION,
-                ANNOTATION_SPEC_HASH,
-                ANNOTATION_TEMPLATE,
-                ANNOTATION_FILES,
-            ] {
-                match live.annotations().get(note) {
-                    Some(value) => set.annotations_mut().insert(note.to_owned(), value.clone()),
-                    None => set.annotations_mut().remove(note),
-                };
+            if let Some((held, record)) = self.held.get(&name).zip(objects.records.get_mut(&name)) {
+                set.spec.get_or_insert_default().template = held.template.clone();
+                record.applied = held.clone();
             }
         }
     }

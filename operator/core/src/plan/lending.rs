@@ -9,8 +9,10 @@
 //! Invariant: brokers and the observer reach members at the IPs of their pods, so they never take
 //! one member for another.
 
+use protocol::controller::ReplicaId;
+
 use super::group::ObservedBrokerGroup;
-use super::{ObservedCluster, ObservedPod, ReconcilePlan};
+use super::{ObservedCluster, ObservedPod, ReconcilePlan, ReplicationStatus};
 use crate::build::LABEL_POD_NAME;
 use crate::names;
 use crate::validate::ValidatedClusterSpec;
@@ -75,10 +77,55 @@ pub fn lend_services(plan: &mut ReconcilePlan, observed: &ObservedCluster) {
 /// so only the members can tell of their election in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElectionWatch {
-    /// The pods that may become master, with their IPs.
-    pub candidates: Vec<(String, String)>,
+    pub candidates: Vec<ElectionCandidate>,
     /// The Services that the one which does gets at once.
     pub services: Vec<String>,
+}
+
+/// A broker that may become master.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ElectionCandidate {
+    pub pod: String,
+    pub ip: String,
+    /// Who must answer at this IP, which another pod may get at any time.
+    pub identity: MemberIdentity,
+}
+
+/// How a member of a group that elects its master names itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MemberIdentity {
+    /// `dLegerGroup` and `dLegerSelfId`.
+    DLedger { group: String, id: String },
+    /// `brokerClusterName`, `brokerName` and the id in the controller.
+    Failover {
+        cluster: String,
+        broker_name: String,
+        id: ReplicaId,
+    },
+}
+
+fn candidate(
+    cluster: &ValidatedClusterSpec,
+    group: &ObservedBrokerGroup,
+    pod: &ObservedPod,
+) -> Option<ElectionCandidate> {
+    let identity = match &pod.server.as_ref()?.replication {
+        ReplicationStatus::Member(_) => MemberIdentity::DLedger {
+            group: group.name.clone(),
+            id: names::member_id(names::ordinal_of(&pod.name)?),
+        },
+        ReplicationStatus::Failover(status) => MemberIdentity::Failover {
+            cluster: cluster.cluster_name.clone(),
+            broker_name: group.name.clone(),
+            id: status.report.id,
+        },
+        _ => return None,
+    };
+    Some(ElectionCandidate {
+        pod: pod.name.clone(),
+        ip: pod.ip.clone()?,
+        identity,
+    })
 }
 
 /// The watches of all groups.
@@ -87,8 +134,8 @@ pub fn election_watches(plan: &ReconcilePlan, observed: &ObservedCluster) -> Vec
         let pods = group.brokers.iter().filter_map(|b| observed.pod(&b.pod));
         let (lent, others): (Vec<_>, Vec<_>) =
             pods.partition(|pod| is_silent(pod) || group.master.as_ref() == Some(&pod.name));
-        let answering = others.into_iter().filter(|pod| pod.server.is_some());
-        let candidates = answering.filter_map(|pod| Some((pod.name.clone(), pod.ip.clone()?)));
+        let candidates =
+            (others.into_iter()).filter_map(|pod| candidate(&plan.cluster, &group, pod));
         let watch = ElectionWatch {
             candidates: candidates.collect(),
             services: lent.into_iter().map(|pod| pod.name.clone()).collect(),

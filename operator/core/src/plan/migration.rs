@@ -9,7 +9,7 @@
 //!    [`RETIRED_ID`]. Then the first broker restarts as master.
 //!
 //! Invariant: the group never has two brokers that accept messages, and the new master has every
-//! message of the old one. The group's StatefulSet has a note of the source's keys before any of
+//! message of the old one. The group's record has the source's keys before any of
 //! them is changed; all other progress is read from the source.
 
 use std::collections::BTreeMap;
@@ -21,7 +21,6 @@ use super::{
     target_revision,
 };
 use crate::api::{MigrationSpec, MigrationStatus, MigrationStep};
-use crate::build::migration::noted_stage;
 use crate::build::{PERM_READ_ONLY, PERMISSION};
 use crate::names;
 use crate::validate::{MigrationStage, ValidatedClusterSpec};
@@ -90,15 +89,14 @@ impl MigrationPlan {
     }
 }
 
-/// The stage of a group that exists. Its file is applied before its note, and stays while a
-/// StatefulSet is made again.
+/// The stage of a group that exists. Its file is applied before its record.
 fn recorded_stage(cluster: &str, observed: &ObservedCluster, group: i32) -> Option<MigrationStage> {
     let set = names::broker_group(cluster, group);
-    let noted = observed.stateful_set(&set).and_then(noted_stage);
+    let recorded = (observed.records.get(&set)).and_then(|r| r.migration_stage.clone());
     match file_value(observed, &set, 0, ROLE) {
-        Some(SLAVE) => Some(noted.unwrap_or_default()),
+        Some(SLAVE) => Some(recorded.unwrap_or_default()),
         Some(_) => Some(MigrationStage::TakenOver),
-        None => noted,
+        None => recorded,
     }
 }
 

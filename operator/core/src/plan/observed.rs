@@ -12,11 +12,11 @@ use protocol::controller::{BrokerGroupFailoverStatus, ReplicaFailoverStatus};
 use serde::{Deserialize, Serialize};
 
 use super::group::MAX_LAG_BYTES;
-use super::hibernate;
 use super::image_check::ObservedImageCheck;
 use super::scaling::BrokerMetadataInventory;
 use crate::build::{ClusterComponent, LABEL_COMPONENT, LABEL_GROUP};
 use crate::names;
+use crate::record::{StatefulSetRecord, StatefulSetRecords};
 use crate::validate::{PasswordRotation, ValidatedTlsSpec};
 
 /// What the operator has observed of a cluster.
@@ -28,6 +28,8 @@ pub struct ObservedCluster {
     pub external: ExternalAddresses,
     /// StatefulSets of this cluster, including those that are no longer wanted.
     pub stateful_sets: Vec<StatefulSet>,
+    /// What the last plan has recorded, also about StatefulSets that somebody has deleted.
+    pub records: StatefulSetRecords,
     pub pods: Vec<ObservedPod>,
     /// The pods that check images, by name.
     pub image_checks: BTreeMap<String, ObservedImageCheck>,
@@ -72,13 +74,17 @@ impl ObservedCluster {
             .find(|set| set.metadata.name.as_deref() == Some(name))
     }
 
-    /// The number of pods that a StatefulSet currently asks for, or will ask for when its cluster
-    /// wakes up.
-    fn replicas_of(&self, stateful_set: &str) -> Option<i32> {
-        hibernate::size(self.stateful_set(stateful_set)?)
+    /// The record of a broker group.
+    pub(super) fn group_record(&self, cluster: &str, group: i32) -> Option<&StatefulSetRecord> {
+        self.records.get(&names::broker_group(cluster, group))
     }
 
-    /// The same, or what its pods need while the StatefulSet is being made again.
+    /// The recorded number of pods of a StatefulSet, whatever it was scaled to since.
+    fn replicas_of(&self, stateful_set: &str) -> Option<i32> {
+        Some(self.records.get(stateful_set)?.replicas)
+    }
+
+    /// The same, or what its pods need if the record is lost.
     pub(super) fn running_size(&self, stateful_set: &str) -> Option<i32> {
         self.replicas_of(stateful_set).or_else(|| {
             let pods = (self.pods.iter()).filter(|pod| names::is_pod_of(&pod.name, stateful_set));
@@ -86,8 +92,8 @@ impl ObservedCluster {
         })
     }
 
-    /// The size from which a StatefulSet goes towards `wanted`. One that is made again with fewer
-    /// replicas than it has pods would end them all at once.
+    /// The size from which a StatefulSet goes towards `wanted`. Without a record, fewer replicas
+    /// than it has pods would end them all at once.
     pub(super) fn size_before_resize(&self, stateful_set: &str, wanted: i32) -> Option<i32> {
         let surplus = || {
             self.running_size(stateful_set)

@@ -113,6 +113,6 @@ pub(crate) fn stranded_remedy(
 
 /// A rolling restart that goes on, unless it is the turn of this very pod.
 fn rolling_restart_blocker(roll: &RollingRestartPlan, pod: &str) -> Option<String> {
-    let has_its_turn = roll.restart.as_ref().is_some_and(|next| next.pod == pod);
+    let has_its_turn = roll.restarts.first().is_some_and(|next| next.pod == pod);
     (!has_its_turn && !roll.outdated.is_empty()).then(|| "a rolling restart goes on".to_owned())
 }

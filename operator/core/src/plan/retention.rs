@@ -4,7 +4,11 @@
 //! policy for both. It keeps `storage.whenDeleted` until the gate lets the group go. Then the group
 //! is released: it gets `storage.whenScaled`, and its claims get a note. The StatefulSet is deleted
 //! when both are observed. Claims without the note may have unread messages, so their group is
-//! started and drained even if its StatefulSet is gone.
+//! started and drained even if its StatefulSet is gone. The claims of a new group have the note
+//! until it opens.
+//!
+//! The policy for single pods is `storage.whenScaled` only while the operator removes one.
+//! Otherwise `kubectl scale` on a StatefulSet would delete volumes.
 //!
 //! Kubernetes carries the policy out with owner references, but updates them only on claims whose
 //! pods exist. The operator removes those that are left.
@@ -13,12 +17,12 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt as _;
 
-use super::scaling::remaining_backlog;
+use super::scaling::{recorded_close_reason, remaining_backlog};
 use super::{ObservedClaim, ObservedCluster, ReconcilePlan, target_revision};
-use crate::api::{MAX_GROUPS, VolumeRetentionPolicy};
-use crate::build::{ANNOTATION_RELEASED, CLAIM, DesiredKubeObjects};
+use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, VolumeRetentionPolicy};
+use crate::build::{ANNOTATION_RELEASED, CLAIM, DesiredKubeObjects, LABEL_GROUP, retention};
 use crate::names;
-use crate::validate::ValidatedClusterSpec;
+use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
 
 /// New metadata of a volume claim.
 #[derive(Clone, Debug, PartialEq)]
@@ -63,6 +67,38 @@ pub(super) fn kept_group_count(observed: &ObservedCluster) -> i32 {
     (groups.filter(|group| *group < MAX_GROUPS).max()).map_or(0, |group| group + 1)
 }
 
+/// Whether a group has a volume that may have unread messages.
+pub(super) fn has_unreleased_claim(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: i32,
+) -> bool {
+    (0..MAX_REPLICAS_PER_GROUP)
+        .filter_map(|ordinal| {
+            observed
+                .claims
+                .get(&names::broker_pod(&cluster.name, group, ordinal))
+        })
+        .any(|claim| !claim.is_released())
+}
+
+pub(super) fn has_released_claim(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: i32,
+) -> bool {
+    let name = names::broker_group(&cluster.name, group);
+    (observed.claims_of(&name)).any(|(_, claim)| claim.is_released())
+}
+
+/// Whether a StatefulSet gets fewer replicas than it had, or than it has pods.
+fn shrinks(observed: &ObservedCluster, set: &StatefulSet) -> bool {
+    let (name, replicas) = (set.name_any(), set.spec.as_ref().and_then(|s| s.replicas));
+    let mut pods = (observed.pods.iter()).filter(|pod| names::is_pod_of(&pod.name, &name));
+    observed.running_size(&name) > replicas
+        || pods.any(|pod| names::ordinal_of(&pod.name) >= replicas)
+}
+
 /// Whether the deletion of a group's StatefulSet now does what `storage.whenScaled` says.
 pub(super) fn is_released(
     cluster: &ValidatedClusterSpec,
@@ -81,25 +117,31 @@ pub(super) fn is_released(
     })
 }
 
-/// Gives the group that is `released` its policy, and returns the changes of claims that the
-/// policies of all StatefulSets need.
+/// Gives `storage.whenScaled` to the group that is `released` and to StatefulSets that shrink.
+/// Returns the changes of claims that the policies of all StatefulSets need.
 pub(super) fn apply(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     released: Option<i32>,
     objects: &mut DesiredKubeObjects,
 ) -> Vec<ClaimUpdate> {
-    let released = released.map(|group| names::broker_group(&cluster.name, group));
     let mut updates = Vec::new();
     for set in &mut objects.stateful_sets {
         let name = set.name_any();
-        let is_released = released.as_ref() == Some(&name);
-        if is_released
-            && let Some(spec) = &mut set.spec
-            && let Some(policy) = &mut spec.persistent_volume_claim_retention_policy
-        {
-            policy.when_deleted.clone_from(&policy.when_scaled);
+        let group = (set.labels().get(LABEL_GROUP)).and_then(|group| group.parse().ok());
+        let storage = group.map_or(&cluster.name_server.storage, |_| &cluster.broker.storage);
+        let is_removed = group.is_some() && group == released;
+        let removes_pods = !cluster.hibernated && shrinks(observed, set);
+        let spec = set.spec.get_or_insert_default();
+        let policy = (spec.persistent_volume_claim_retention_policy).get_or_insert_default();
+        if is_removed {
+            policy.when_deleted = Some(retention(storage.when_scaled));
         }
+        if removes_pods {
+            policy.when_scaled = Some(retention(storage.when_scaled));
+        }
+        let close_reason = group.and_then(|group| cluster.broker.closed.get(&group));
+        let is_released = is_removed || close_reason == Some(&BrokerGroupCloseReason::New);
         let former_owner = (observed.stateful_set(&name)).filter(|_| !deletes_claims(set));
         let stays = |owner: &&OwnerReference| !former_owner.is_some_and(|set| is_same(owner, set));
         for (pod, claim) in observed.claims_of(&name) {
@@ -125,6 +167,8 @@ pub(super) fn assert_drained(plan: &ReconcilePlan, observed: &ObservedCluster) {
         let is_kept = |set: &StatefulSet| set.name_any() == name && deletes_claims(set) == deletes;
         debug_assert!(
             plan.objects.stateful_sets.iter().any(is_kept)
+                || recorded_close_reason(cluster, observed, group)
+                    == Some(BrokerGroupCloseReason::New)
                 || remaining_backlog(cluster, observed, group).is_some_and(|b| b.messages() == 0)
                 || (broker.scale_in.lost_broker_groups).contains(&broker.name(group)),
             "{name} is removed or released before its drain"

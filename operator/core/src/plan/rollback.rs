@@ -4,23 +4,21 @@
 //! which all pods of the component were last healthy, and everything else is as the user asks. So
 //! it passes the same gate as any change. The [`RolloutRecord`] says that a rollback is in effect
 //! before the first object changes, and it ends with the next generation of the spec.
+//!
+//! If the server was never started, the spec may be right, and its Secret or its quota late. Then a
+//! pod of its own finds out when the cause is gone, and the spec is tried once more.
 
-use std::collections::BTreeMap;
-
-use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::ResourceRequirements;
+use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
-use serde::{Deserialize, Serialize};
 
 use super::{
     DesiredPod, ObservedCluster, ObservedPod, RejectedSpecChange, RollingRestartPlan, desired_pods,
     send_check, target_revision,
 };
-use crate::api::PodOverrides;
 use crate::build::{
-    ANNOTATION_FILES, ANNOTATION_TEMPLATE, ClusterComponent, DesiredKubeObjects, LABEL_COMPONENT,
-    config_hash,
+    ClusterComponent, DesiredKubeObjects, LABEL_COMPONENT, build, config_hash, start_check_pod,
 };
+use crate::record::{ComponentRolloutRecord, RevertibleSettings, Rollback, RolloutRecord};
 use crate::validate::ValidatedClusterSpec;
 use crate::{keys, names};
 
@@ -29,8 +27,6 @@ pub const ROLLED_BACK: &str = "RolledBack";
 /// Reason of a condition: a pod fails after a change that must not be undone.
 pub const ROLLBACK_REFUSED: &str = "RollbackRefused";
 
-/// On the StatefulSet of the name servers: the [`RolloutRecord`] as JSON.
-const ANNOTATION_ROLLOUT: &str = "rocketcluster.io/rollout";
 /// Larger settings are not recorded. All annotations of an object together may have 256 KiB.
 const MAX_SETTINGS_BYTES: usize = 48 * 1024;
 /// A pod may wait this long for a node or a volume; an autoscaler needs minutes to add a node.
@@ -53,6 +49,8 @@ const NOT_CRASHES: [&str; 10] = [
 ];
 /// Reasons of Kubernetes for an image that a node does not get.
 const PULL_FAILURES: [&str; 3] = ["ErrImage", "ImagePullBackOff", "RegistryUnavailable"];
+/// The reason of Kubernetes for a container whose Secret or ConfigMap is missing.
+const CONFIG_ERROR: &str = "CreateContainerConfigError";
 /// Parts of the names of keys about users, permissions and TLS, in lower case.
 const SECURITY_KEYS: [&str; 3] = ["auth", "acl", "tls"];
 /// The same for keys that decide how files are laid out.
@@ -60,53 +58,7 @@ const STORE_FORMAT_KEYS: [&str; 2] = ["mappedfilesize", "timerprecision"];
 
 const COMPONENTS: [ClusterComponent; 2] = [ClusterComponent::NameServer, ClusterComponent::Broker];
 
-/// What the next reconcile has to know about a change of the pods.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct RolloutRecord {
-    /// In the order of [`COMPONENTS`].
-    components: [ComponentRecord; 2],
-    /// Groups that have passed a send check in this rolling restart, with the fingerprint of the
-    /// spec at that time.
-    pub(super) passed: BTreeMap<i32, String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ComponentRecord {
-    last_good: Option<PodSettings>,
-    /// A server has run with another image since, and may have written what the old one cannot
-    /// read.
-    has_run_other_image: bool,
-    /// A pod that may still recover, and since when it fails, in seconds since 1970.
-    suspect: Option<(String, i64)>,
-    rollback: Option<Rollback>,
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Rollback {
-    /// See [`RolloutGuard::scope`].
-    scope: String,
-    /// The pod that failed.
-    uid: Option<String>,
-    why: String,
-}
-
-/// The settings of a component that a rollback restores.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct PodSettings {
-    image: String,
-    /// Without keys that running brokers take.
-    config: BTreeMap<String, String>,
-    shutdown_drain_ms: Option<u32>,
-    resources: Option<ResourceRequirements>,
-    pod: PodOverrides,
-    /// Fingerprints of what is never rolled back, by its name in messages.
-    irreversible: BTreeMap<String, String>,
-}
-
-impl PodSettings {
+impl RevertibleSettings {
     fn of(cluster: &ValidatedClusterSpec, component: ClusterComponent) -> Self {
         let is_broker = component == ClusterComponent::Broker;
         let (broker, server) = (&cluster.broker, &cluster.name_server);
@@ -215,16 +167,6 @@ impl PodSettings {
     }
 }
 
-impl RolloutRecord {
-    /// A record that cannot be read is the same as none: nothing is rolled back.
-    pub(super) fn read(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Self {
-        let set = observed.stateful_set(&names::name_server(&cluster.name));
-        let text = set.and_then(|set| set.annotations().get(ANNOTATION_ROLLOUT));
-        text.and_then(|text| serde_json::from_str(text).ok())
-            .unwrap_or_default()
-    }
-}
-
 /// A pod that does not work.
 struct PodFailure<'a> {
     name: String,
@@ -232,6 +174,7 @@ struct PodFailure<'a> {
     why: String,
     /// How long it may take to recover, in seconds.
     deadline: i64,
+    has_external_cause: bool,
 }
 
 /// Follows a change of the pods through one plan.
@@ -241,16 +184,19 @@ pub(super) struct RolloutGuard {
     /// clusters have no generation, so the spec's fingerprints count, too.
     scope: String,
     /// The settings of the spec, in the order of [`COMPONENTS`].
-    wanted: [PodSettings; 2],
+    wanted: [RevertibleSettings; 2],
     /// The fingerprint with which a send check is recorded.
     brokers_spec: String,
+    /// The pods that end well when the cause of the rollback is gone.
+    start_checks: Vec<Pod>,
 }
 
 impl RolloutGuard {
     /// Gives `cluster` the last good settings where a rollback is in effect.
     pub(super) fn recall(cluster: &mut ValidatedClusterSpec, observed: &ObservedCluster) -> Self {
-        let mut record = RolloutRecord::read(cluster, observed);
-        let wanted = COMPONENTS.map(|component| PodSettings::of(cluster, component));
+        let name_servers = observed.records.get(&names::name_server(&cluster.name));
+        let mut record = name_servers.map(|r| r.rollout.clone()).unwrap_or_default();
+        let wanted = COMPONENTS.map(|component| RevertibleSettings::of(cluster, component));
         let scope = (
             &cluster.uid,
             cluster.generation,
@@ -265,6 +211,21 @@ impl RolloutGuard {
                 // The new settings may be the repair, and this pod has not tried them yet.
                 own.last_good = None;
             }
+        }
+        record.retried_scope.take_if(|old| *old != scope);
+        let mut start_checks = start_checks(cluster, &record, &wanted).unwrap_or_default();
+        let has_passed = |pod: &Pod| {
+            let check = observed.image_checks.get(&pod.name_any());
+            check.is_some_and(|check| check.outcome == Some(Ok(())))
+        };
+        if !start_checks.is_empty() && start_checks.iter().all(has_passed) {
+            start_checks.clear();
+            record.retried_scope = Some(scope.clone());
+            for own in &mut record.components {
+                own.rollback = None;
+            }
+        }
+        for (own, component) in record.components.iter().zip(COMPONENTS) {
             if let (Some(rollback), Some(good)) = (&own.rollback, &own.last_good) {
                 good.clone().restore(cluster, component);
                 cluster.rollout.failed_pods.extend(rollback.uid.clone());
@@ -276,6 +237,7 @@ impl RolloutGuard {
             scope,
             wanted,
             brokers_spec: cluster.asked.broker.clone(),
+            start_checks,
         }
     }
 
@@ -296,6 +258,11 @@ impl RolloutGuard {
         let mut refusals = Vec::new();
         let passed = send_check::passed(observed).map(|group| (group, self.brokers_spec.clone()));
         self.record.passed.extend(passed);
+        let remedy = if self.start_checks.is_empty() {
+            "correct the spec; each change of it is tried once"
+        } else {
+            "correct the spec, or remove the cause; the spec is tried again as soon as a pod with its settings can start"
+        };
         let mut earlier: Option<Rollback> = None;
         let components = self.record.components.iter_mut().zip(COMPONENTS);
         for ((own, component), wanted) in components.zip(&self.wanted) {
@@ -310,12 +277,12 @@ impl RolloutGuard {
                     self.record.passed.clear();
                 }
                 // While an update waits, the pods keep an older default image.
-                let current = PodSettings {
+                let current = RevertibleSettings {
                     image,
                     ..wanted.clone()
                 };
                 // Brokers do not try their part of a change that has failed in the name servers.
-                let is_revertible = |good: &PodSettings| {
+                let is_revertible = |good: &RevertibleSettings| {
                     *good != current
                         && good
                             .irreversible_change(&current, own.has_run_other_image)
@@ -334,39 +301,68 @@ impl RolloutGuard {
             refusals.extend(own.rollback.iter().map(|rollback| RejectedSpecChange {
                 reason: ROLLED_BACK,
                 message: format!(
-                    "the {} return to their last good settings, because {}. Remedy: correct the spec; each change of it is tried once",
-                    state.noun(), rollback.why
+                    "the {} return to their last good settings, because {}. Remedy: {remedy}",
+                    state.noun(),
+                    rollback.why
                 ),
             }));
         }
         refusals
     }
 
-    /// Adds the record to the objects. Returns whether it has changed.
-    pub(super) fn store(
+    /// Adds the record to the objects, and returns the pods that check whether the cause of a
+    /// rollback is gone. These wait until the servers run, because they might take their room.
+    pub(super) fn finish(
         self,
         cluster: &ValidatedClusterSpec,
-        observed: &ObservedCluster,
+        roll: &RollingRestartPlan,
         objects: &mut DesiredKubeObjects,
-    ) -> bool {
-        if self.record != RolloutRecord::default()
-            && let Some(name_servers) = objects.stateful_sets.first_mut()
-            && let Ok(text) = serde_json::to_string(&self.record)
-        {
-            name_servers
-                .annotations_mut()
-                .insert(ANNOTATION_ROLLOUT.to_owned(), text);
+    ) -> Vec<Pod> {
+        if let Some(name_servers) = objects.records.get_mut(&names::name_server(&cluster.name)) {
+            name_servers.rollout = self.record;
         }
-        self.record != RolloutRecord::read(cluster, observed)
+        if roll.waiting.is_empty() && roll.outdated.is_empty() {
+            self.start_checks
+        } else {
+            Vec::new()
+        }
     }
 }
 
-impl ComponentRecord {
+/// One pod for each component that is rolled back; `None` if the spec is not tried again.
+/// `cluster` still has the `wanted` settings.
+fn start_checks(
+    cluster: &ValidatedClusterSpec,
+    record: &RolloutRecord,
+    wanted: &[RevertibleSettings; 2],
+) -> Option<Vec<Pod>> {
+    // A check cannot see every cause, and each failed attempt stops a server for minutes.
+    if cluster.skip_image_check || record.retried_scope.is_some() {
+        return None;
+    }
+    let sets = [
+        names::name_server(&cluster.name),
+        names::broker_group(&cluster.name, 0),
+    ];
+    let mut pods = Vec::new();
+    for ((own, wanted), set) in record.components.iter().zip(wanted).zip(sets) {
+        if let Some((rollback, good)) = own.rollback.as_ref().zip(own.last_good.as_ref()) {
+            if !rollback.has_external_cause {
+                return None;
+            }
+            let template = build(cluster).records.remove(&set)?.applied.template;
+            pods.push(start_check_pod(cluster, &template, wanted, good));
+        }
+    }
+    Some(pods)
+}
+
+impl ComponentRolloutRecord {
     /// Returns the refusal if a pod fails and nothing may be rolled back.
     fn review(
         &mut self,
         state: &ComponentState<'_>,
-        current: PodSettings,
+        current: RevertibleSettings,
         scope: &str,
     ) -> Option<RejectedSpecChange> {
         let suspect = self.suspect.take();
@@ -424,6 +420,7 @@ impl ComponentRecord {
             scope: scope.to_owned(),
             uid: failure.pod.map(|pod| pod.uid.clone()),
             why: failure.why,
+            has_external_cause: failure.has_external_cause,
         });
         None
     }
@@ -467,22 +464,23 @@ impl<'a> ComponentState<'a> {
     /// The image, if Kubernetes has the templates and files of this plan already. Before that, the
     /// pods say nothing about them.
     fn applied_image(&self, objects: &DesiredKubeObjects) -> Option<String> {
-        let mut sets = objects.stateful_sets.iter().filter(|set| {
-            set.labels().get(LABEL_COMPONENT).map(String::as_str) == Some(self.component.as_str())
-        });
-        let is_applied = |set: &StatefulSet| {
-            self.observed
-                .stateful_set(&set.name_any())
-                .is_some_and(|live| {
-                    ([ANNOTATION_TEMPLATE, ANNOTATION_FILES].into_iter())
-                        .all(|name| live.annotations().get(name) == set.annotations().get(name))
-                })
-        };
-        if self.cluster.rollout.image_check.is_some() || !sets.clone().all(is_applied) {
+        if self.cluster.rollout.image_check.is_some() {
             return None;
         }
-        let pod = sets.next()?.spec.as_ref()?.template.spec.as_ref()?;
-        pod.containers.first()?.image.clone()
+        let sets = objects.stateful_sets.iter().filter(|set| {
+            set.labels().get(LABEL_COMPONENT).map(String::as_str) == Some(self.component.as_str())
+        });
+        let mut image = None;
+        for name in sets.map(|set| set.name_any()) {
+            self.observed.stateful_set(&name)?;
+            let planned = &objects.records.get(&name)?.applied;
+            let live = &self.observed.records.get(&name)?.applied;
+            if live.template != planned.template || live.config_hashes != planned.config_hashes {
+                return None;
+            }
+            image = image.or(planned.image());
+        }
+        image.map(str::to_owned)
     }
 
     fn is_outdated(&self, pod: &str) -> bool {
@@ -494,7 +492,7 @@ impl<'a> ComponentState<'a> {
 
     /// The whole cluster works, and all pods of the component have the current settings.
     fn is_settled(&self) -> bool {
-        self.roll.waiting.is_none()
+        self.roll.waiting.is_empty()
             && self.cluster.rollout.send_failures.is_empty()
             && (self.roll.outdated.is_empty()
                 || !self
@@ -525,24 +523,27 @@ impl<'a> ComponentState<'a> {
             let sends = self.cluster.rollout.send_failures.get(&wanted.group);
             let sends =
                 sends.filter(|_| self.component == ClusterComponent::Broker && pod.is_some());
-            let (why, deadline) = if pod.is_some_and(crashes) {
+            let (why, deadline, has_external_cause) = if pod.is_some_and(crashes) {
                 (
                     format!("{name} cannot run with the new settings{detail}"),
                     0,
+                    trouble.is_some_and(|trouble| trouble.starts_with(CONFIG_ERROR)),
                 )
             } else if is_pending && needs_other_room {
                 (
                     format!("{name} does not start with the new settings{detail}"),
                     START_DEADLINE_SECONDS,
+                    true,
                 )
             } else {
-                (sends?.why.clone(), SEND_DEADLINE_SECONDS)
+                (sends?.why.clone(), SEND_DEADLINE_SECONDS, false)
             };
             Some(PodFailure {
                 name: name.clone(),
                 pod,
                 why,
                 deadline,
+                has_external_cause,
             })
         };
         pods.iter()

@@ -13,10 +13,10 @@
 //!    released (`retention`), and it is removed.
 //!
 //! A group whose master is gone can do none of this. It is removed when the user gives it up in
-//! `lostBrokerGroups`.
+//! `lostBrokerGroups`. One that has never taken messages is removed at once.
 //!
-//! Until then, a larger number in the spec opens the group again. The StatefulSet of a closed group
-//! has a note, so nothing else has to be remembered.
+//! Until then, a larger number in the spec opens the group again. The record of a closed group
+//! has the reason, so nothing else has to be remembered.
 
 pub(super) mod lost;
 
@@ -29,7 +29,6 @@ use self::lost::{LostBrokerGroupEntry, MIN_ABSENCE_SECONDS};
 use super::gate::{GatedStep, SafetyGate, StepBlocker, StepRisk, may_take_messages};
 use super::{ObservedCluster, parallel_restart, retention};
 use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, ScaleInSpec, ScaleInStep};
-use crate::build::ANNOTATION_CLOSED;
 use crate::names;
 use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
 
@@ -204,15 +203,13 @@ fn existing_group_count(observed: &ObservedCluster) -> i32 {
         .min(MAX_GROUPS)
 }
 
-/// Why a group takes no messages, as its StatefulSet notes it.
-fn recorded_close_reason(
+/// Why a group takes no messages, as its record says.
+pub(super) fn recorded_close_reason(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     group: i32,
 ) -> Option<BrokerGroupCloseReason> {
-    let set = observed.stateful_set(&names::broker_group(&cluster.name, group))?;
-    let note = set.metadata.annotations.as_ref()?.get(ANNOTATION_CLOSED)?;
-    BrokerGroupCloseReason::from_text(note)
+    observed.group_record(&cluster.name, group)?.close_reason
 }
 
 /// Decides which groups exist now and which of them are closed, and stores that in `cluster`. If
@@ -223,21 +220,34 @@ pub(super) fn scale(
     acts: bool,
 ) -> ScalingPlan {
     let (wanted, mut there) = (cluster.broker.groups, existing_group_count(observed));
-    if cluster.broker.migration.is_none() {
+    // While a cluster moves in, each group gets its topics from its old master.
+    let has_own_groups = cluster.broker.migration.is_none();
+    if has_own_groups {
         there = there.max(retention::kept_group_count(observed));
     }
     cluster.broker.groups = wanted.max(there);
-    let notes = observed.groups().filter_map(|group| {
-        let closed = recorded_close_reason(cluster, observed, group)?;
-        Some((group, closed))
-    });
-    // A group that starts only to be drained takes no messages. It has not passed the checks of one
-    // that is leaving.
     let running: BTreeSet<i32> = observed.groups().collect();
-    let revived = (wanted..there).filter(|group| !running.contains(group));
-    let revived = revived.map(|group| (group, BrokerGroupCloseReason::Joining));
-    cluster.broker.closed = notes.chain(revived).collect();
-    if !acts {
+    let is_kept = |group: i32| retention::has_unreleased_claim(cluster, observed, group);
+    let is_new_cluster = running.is_empty() && !(0..wanted.max(there)).any(is_kept);
+    let close_reason = |group: i32| {
+        let recorded = recorded_close_reason(cluster, observed, group);
+        if running.contains(&group) {
+            recorded
+        } else if group < wanted && (is_new_cluster || !has_own_groups) {
+            // All groups begin at the same time, and there is nothing to copy.
+            None
+        } else if recorded == Some(BrokerGroupCloseReason::New) || !is_kept(group) {
+            Some(BrokerGroupCloseReason::New)
+        } else {
+            // In a cluster that is applied again, it goes on as it was. But one that starts only to
+            // be drained takes no messages, and has not passed the checks of one that is leaving.
+            let joins = group >= wanted || !running.is_empty() || recorded.is_some();
+            joins.then_some(BrokerGroupCloseReason::Joining)
+        }
+    };
+    let closed = (0..wanted.max(there)).filter_map(|group| Some((group, close_reason(group)?)));
+    cluster.broker.closed = closed.collect();
+    if !acts || !has_own_groups {
         return ScalingPlan::default();
     }
     let mut decides = ScalingPlanner {
@@ -324,38 +334,25 @@ impl ScalingPlanner<'_> {
     fn reopen_groups(&mut self) {
         let wanted = self.wanted;
         let closed = &mut self.cluster.broker.closed;
-        closed.retain(|group, why| *group >= wanted || *why == BrokerGroupCloseReason::Joining);
+        closed.retain(|group, why| *group >= wanted || *why != BrokerGroupCloseReason::Leaving);
     }
 
     fn join(&mut self) {
-        let there: BTreeSet<i32> = self.observed.groups().collect();
-        let established: Vec<i32> = there
-            .iter()
-            .filter(|group| {
-                self.cluster.broker.closed.get(group) != Some(&BrokerGroupCloseReason::Joining)
-            })
-            .copied()
-            .collect();
-        for group in 0..self.wanted {
-            if !there.contains(&group) {
-                // All groups of a new cluster begin at the same time, and there is nothing to copy.
-                if !there.is_empty() {
-                    self.cluster
-                        .broker
-                        .closed
-                        .insert(group, BrokerGroupCloseReason::Joining);
-                }
-                continue;
-            }
-            if self.cluster.broker.closed.get(&group) != Some(&BrokerGroupCloseReason::Joining) {
-                continue;
-            }
+        use BrokerGroupCloseReason::{Joining, New};
+        let closed = self.cluster.broker.closed.clone();
+        let (joining, mut established): (Vec<i32>, Vec<i32>) = (self.observed.groups())
+            .partition(|group| matches!(closed.get(group), Some(New | Joining)));
+        if established.is_empty() {
+            established.extend(joining.iter().filter(|group| closed[group] == Joining));
+        }
+        let wanted = self.wanted;
+        for group in joining.into_iter().filter(|group| *group < wanted) {
             let others = self.masters_of(established.iter().copied());
             match (self.master_of(group), others) {
                 (Ok((to, own)), Ok(others)) => {
                     let lacks = self.missing_metadata(&to, &own, &others);
                     if lacks.is_empty() {
-                        self.cluster.broker.closed.remove(&group);
+                        self.open(group);
                     } else {
                         let name = self.name(group);
                         self.wait(format!("{name} gets the topics of the other groups"));
@@ -369,6 +366,18 @@ impl ScalingPlanner<'_> {
                     ));
                 }
             }
+        }
+    }
+
+    /// Opens a group that has all topics, once neither its record nor its claims say that it has no
+    /// messages.
+    fn open(&mut self, group: i32) {
+        let is_new = self.cluster.broker.closed.get(&group) == Some(&BrokerGroupCloseReason::New);
+        if is_new || retention::has_released_claim(self.cluster, self.observed, group) {
+            (self.cluster.broker.closed).insert(group, BrokerGroupCloseReason::Joining);
+            self.wait(format!("{} is being opened", self.name(group)));
+        } else {
+            self.cluster.broker.closed.remove(&group);
         }
     }
 
@@ -506,8 +515,9 @@ impl ScalingPlanner<'_> {
         };
         let entry = lost::entry(self.cluster, self.observed, group);
         let absent_since = lost::absent_since(self.cluster, self.observed, group);
-        if self.check(GatedStep::GiveUpGroup(group)).is_ok() {
-            self.remove(group, is_closed, &mut scale_in);
+        let is_unused = self.check(GatedStep::DiscardGroup(group)).is_ok();
+        if is_unused || self.check(GatedStep::GiveUpGroup(group)).is_ok() {
+            self.remove(group, is_closed || is_unused, &mut scale_in);
             self.scaling.scale_in = Some(scale_in);
             return;
         }
@@ -535,7 +545,7 @@ impl ScalingPlanner<'_> {
             self.cluster
                 .broker
                 .closed
-                .retain(|closed, why| *closed != group || *why == BrokerGroupCloseReason::Joining);
+                .retain(|closed, why| *closed != group || *why != BrokerGroupCloseReason::Leaving);
             self.scaling.scale_in = Some(ScaleInProgress {
                 step: ScaleInStep::MovingTopics,
                 waiting: Some(refusal.why),
@@ -592,8 +602,9 @@ impl ScalingPlanner<'_> {
             self.cluster.broker.closed.remove(&group);
             self.cluster.broker.groups = group;
         } else {
-            let closed = &mut self.cluster.broker.closed;
-            closed.insert(group, BrokerGroupCloseReason::Leaving);
+            if !is_closed {
+                (self.cluster.broker.closed).insert(group, BrokerGroupCloseReason::Leaving);
+            }
             self.scaling.released = Some(group);
         }
         scale_in.step = ScaleInStep::Removing;

@@ -112,8 +112,8 @@ pub fn effective_security(
     observed: &ObservedCluster,
 ) -> SecuritySettings {
     let wanted = &cluster.security;
-    let name_servers = observed.stateful_set(&names::name_server(&cluster.name));
-    let applied = name_servers.and_then(|set| set.spec.as_ref()?.template.spec.as_ref());
+    let name_servers = observed.records.get(&names::name_server(&cluster.name));
+    let applied = name_servers.and_then(|record| record.applied.template.spec.as_ref());
     let tls = match applied.filter(|_| observed.unusable_tls_secret.is_some()) {
         // TLS stays as it is, and all other changes go on.
         Some(applied) => tls_of(applied),

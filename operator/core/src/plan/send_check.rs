@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use super::rollback::RolloutRecord;
 use super::{ObservedCluster, ObservedPod, target_revision};
 use crate::build::{PERMISSION, allows_writes, config_hash};
 use crate::names;
+use crate::record::RolloutRecord;
 use crate::validate::{SendCheckFailure, ValidatedClusterSpec};
 
 fn brokers(observed: &ObservedCluster) -> impl Iterator<Item = (i32, &ObservedPod)> {
@@ -37,12 +37,13 @@ pub fn required_send_checks<'a>(
         group >= cluster.broker.groups
             || names::ordinal_of(&pod.name) >= Some(cluster.broker.replicas_per_group)
     };
+    let name_servers = observed.records.get(&names::name_server(&cluster.name));
     let staying = || brokers(observed).filter(|broker| !is_removed(*broker));
     // While a cluster moves in, its logs must stay comparable with those of the old masters.
     if cluster.paused
         || cluster.broker.migration.is_some()
         || staying().any(|(_, pod)| !pod.ready && !pod.ignored)
-        || !staying().any(is_outdated) && RolloutRecord::read(cluster, observed).passed.is_empty()
+        || !staying().any(is_outdated) && name_servers.is_none_or(|r| r.rollout.passed.is_empty())
     {
         return Vec::new();
     }

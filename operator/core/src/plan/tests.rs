@@ -36,7 +36,7 @@ fn nothing_is_restarted_when_all_is_well_or_nothing_is_there() {
         (
             all_well.restarts().first().cloned(),
             all_well.outdated.len(),
-            all_well.waiting
+            all_well.waiting.message()
         ),
         (None, 0, None)
     );
@@ -46,7 +46,7 @@ fn nothing_is_restarted_when_all_is_well_or_nothing_is_there() {
         (None, 0)
     );
     assert_eq!(
-        nothing.waiting.as_deref(),
+        nothing.waiting.message(),
         Some("demo-namesrv-1 is being created")
     );
     assert_eq!(nothing.objects, build(&cluster));
@@ -126,7 +126,7 @@ fn nothing_is_decided_before_kubernetes_has_seen_the_change() {
     let plan = plan(&cluster, &observed);
     assert_eq!(plan.restarts().first().cloned(), None);
     assert_eq!(
-        plan.waiting.as_deref(),
+        plan.waiting.message(),
         Some("Kubernetes has not seen the last change of demo-broker-1")
     );
 }
@@ -145,7 +145,7 @@ fn a_broken_pod_goes_first_and_a_bad_image_stops_at_one_pod() {
     let stopped = plan(&cluster, &observed);
     assert_eq!(restart(&stopped), None);
     assert_eq!(
-        stopped.waiting.as_deref(),
+        stopped.waiting.message(),
         Some("demo-namesrv-1: ImagePullBackOff")
     );
     assert_eq!(stopped.outdated.len(), 3);
@@ -263,7 +263,7 @@ fn a_pod_that_does_not_answer_holds_the_roll() {
     let plan = plan(&cluster, &observed);
     assert_eq!(restart(&plan), None);
     assert_eq!(
-        plan.waiting.as_deref(),
+        plan.waiting.message(),
         Some("demo-broker-1-0 is ready but does not answer the operator")
     );
 }
@@ -420,7 +420,7 @@ fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
             .replication = ReplicationStatus::Slave { end: what };
         let plan = plan(&cluster, &observed);
         assert_eq!(restart(&plan), None);
-        assert_eq!(plan.waiting.as_deref(), Some(message));
+        assert_eq!(plan.waiting.message(), Some(message));
     }
     // The master reports that this slave is not in sync.
     let mut away = observed.clone();
@@ -433,7 +433,7 @@ fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
         slaves[0].in_sync = false;
     }
     assert_eq!(
-        plan(&cluster, &away).waiting.as_deref(),
+        plan(&cluster, &away).waiting.message(),
         Some("demo-broker-1-1 does not follow demo-broker-1-0")
     );
     // The master sees this slave under the address of a proxy, so the slave's own report counts.
@@ -475,7 +475,7 @@ fn what_a_broker_says_of_itself_is_told() {
     lost.ready = false;
     lost.server.as_mut().unwrap().not_ready = Some("asks its slaves".to_owned());
     assert_eq!(
-        plan(&cluster, &observed).waiting.as_deref(),
+        plan(&cluster, &observed).waiting.message(),
         Some("demo-broker-0-0 is not ready: asks its slaves")
     );
 }
@@ -494,9 +494,15 @@ fn a_majority_of_members_that_are_caught_up_stays() {
     assert_eq!(restart(&plan(&cluster, &observed)), Some("demo-broker-0-2"));
     pod(&mut observed, "demo-broker-0-2").revision = Some("r2".to_owned());
     let held = plan(&cluster, &observed);
-    assert_eq!((restart(&held), held.at_risk), (None, true));
     assert_eq!(
-        held.waiting.as_deref(),
+        (
+            restart(&held),
+            held.waiting.contains(WaitReason::QuorumAtRisk)
+        ),
+        (None, true)
+    );
+    assert_eq!(
+        held.waiting.message(),
         Some(
             "demo-broker-0-0 is not restarted: 1 of the 3 members of broker-0 would be up and caught up without it, and 2 are needed"
         )
@@ -505,9 +511,15 @@ fn a_majority_of_members_that_are_caught_up_stays() {
     let mut away = observed.clone();
     away.pods.retain(|pod| pod.name != "demo-broker-0-2");
     let held = plan(&cluster, &away);
-    assert_eq!((restart(&held), held.at_risk), (None, false));
     assert_eq!(
-        held.waiting.as_deref(),
+        (
+            restart(&held),
+            held.waiting.contains(WaitReason::QuorumAtRisk)
+        ),
+        (None, false)
+    );
+    assert_eq!(
+        held.waiting.message(),
         Some(
             "demo-broker-0-2 is being created; demo-broker-0-0 is not restarted: 1 of the 3 members of broker-0 would be up and caught up without it, and 2 are needed"
         )
@@ -582,7 +594,7 @@ fn without_a_leader_nothing_that_runs_is_touched_but_what_is_broken() {
         }
     }
     let seen = plan(&cluster, &observed);
-    assert_eq!(seen.waiting.as_deref(), Some("broker-0 has no leader"));
+    assert_eq!(seen.waiting.message(), Some("broker-0 has no leader"));
     assert_eq!((restart(&seen), seen.member_step()), (None, None));
 }
 
@@ -612,7 +624,7 @@ fn a_leader_that_is_not_well_goes_last_all_the_same() {
     let held = plan(&cluster, &unheard);
     assert_eq!(restart(&held), None);
     assert_eq!(
-        held.waiting.as_deref(),
+        held.waiting.message(),
         Some("demo-broker-0-1 is not registered with every name server yet")
     );
     // Whatever else is wrong with the pods, followers restart before the leader.
@@ -642,9 +654,15 @@ fn while_nobody_tells_who_leads_only_members_that_are_not_ready_are_restarted() 
     // The leader's pod exists but does not answer the operator in time.
     pod(&mut observed, "demo-broker-0-1").server = None;
     let held = plan(&cluster, &observed);
-    assert_eq!((restart(&held), held.at_risk), (None, true));
     assert_eq!(
-        held.waiting.as_deref(),
+        (
+            restart(&held),
+            held.waiting.contains(WaitReason::QuorumAtRisk)
+        ),
+        (None, true)
+    );
+    assert_eq!(
+        held.waiting.message(),
         Some(
             "demo-broker-0-2 is not restarted: without an answer from the leader of broker-0 it is unknown how many of its 3 members are up and caught up, and 2 are needed"
         )
@@ -702,7 +720,7 @@ fn members_that_are_asked_for_join_one_by_one() {
         Some(4)
     );
     assert_eq!(
-        learning.waiting.as_deref(),
+        learning.waiting.message(),
         Some("broker-0 changes further when demo-broker-0-3 votes")
     );
     let grown = plan(&five, &with_replication(&four));
@@ -764,7 +782,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
     let waits = plan(&three, &gone);
     assert_eq!(waits.member_step(), None);
     assert_eq!(
-        waits.waiting.as_deref(),
+        waits.waiting.message(),
         Some("demo-broker-0-4 is being removed")
     );
     gone.pods.retain(|pod| pod.name != "demo-broker-0-4");
@@ -811,7 +829,7 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
         (Some(3), Some("demo-broker-0-0"))
     );
     assert_eq!(
-        first.waiting.as_deref(),
+        first.waiting.message(),
         Some("demo-broker-0-2 goes when demo-broker-0-0 runs with its new settings")
     );
     let mut relieved = observed.clone();
@@ -826,7 +844,7 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
     let waits = plan(&multi, &relieved);
     assert_eq!(replicas(&waits), Some(2));
     assert_eq!(
-        waits.waiting.as_deref(),
+        waits.waiting.message(),
         Some("demo-broker-0-2 is being removed")
     );
     relieved.pods.retain(|pod| pod.name != "demo-broker-0-2");
@@ -841,7 +859,7 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
     let held = plan(&sync(2), &behind);
     assert_eq!(replicas(&held), Some(3));
     assert_eq!(
-        held.waiting.as_deref(),
+        held.waiting.message(),
         Some("demo-broker-0-2 goes when demo-broker-0-1 has caught up")
     );
     assert_eq!(replicas(&plan(&sync(2), &observed)), Some(2));
@@ -893,10 +911,10 @@ fn a_ready_pod_that_misses_a_question_is_restarted_only_in_its_turn() {
             pod(&mut observed, &wanted.pod).server = None;
             let held = plan(&cluster, &observed);
             assert_eq!(restart(&held), None, "{:?}: {}", cluster.mode, wanted.pod);
-            let waiting = held.waiting.unwrap();
+            let waiting = held.waiting.message().unwrap();
             assert!(
                 waiting == format!("{} is ready but does not answer the operator", wanted.pod)
-                    || held.at_risk,
+                    || held.waiting.contains(WaitReason::QuorumAtRisk),
                 "{waiting}"
             );
             // When the broker answers again, the rolling restart continues.
@@ -935,7 +953,7 @@ fn half_an_answer_of_a_group_holds_its_roll() {
         pod(&mut half, name).server.as_mut().unwrap().replication = says;
         let held = plan(&cluster, &half);
         assert_eq!(
-            (restart(&held), held.waiting.as_deref()),
+            (restart(&held), held.waiting.message()),
             (None, Some(expected))
         );
     }

@@ -97,10 +97,7 @@ async fn a_master_that_is_lost_while_failover_is_turned_off_gets_no_fixed_role()
     fake.user_applies("demo", spec(1, Value::Null));
     reconcile_once(&fake, &context, "demo").await.unwrap();
     let set = fake.get("statefulsets", "demo-broker-0").unwrap();
-    assert_eq!(
-        set["metadata"]["annotations"]["rocketcluster.io/failover"],
-        "leaving"
-    );
+    assert_eq!(record_of(&set)["failoverStage"], "Leaving");
     fake.remove("pods", PODS[0]);
     fake.tick();
     assert_eq!(
@@ -319,4 +316,25 @@ async fn a_new_master_gets_the_service_of_the_old_one_without_a_reconcile() {
     assert_eq!(selected(&fake, PODS[0]), PODS[1]);
     converge(&fake, &context, "demo").await;
     assert_eq!(selected(&fake, PODS[0]), PODS[0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_service_is_lent_only_to_the_member_that_was_watched() {
+    let (fake, context) = running(json!({"mode": "dledger", "broker": {"groups": 2}})).await;
+    context.elections.start();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
+    let selected = async || {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let mut service = fake.get("services", "demo-broker-0-0").unwrap();
+        service["spec"]["selector"]["statefulset.kubernetes.io/pod-name"].take()
+    };
+    // The leader of the other group gets the IP of a follower.
+    let pods = ["demo-broker-0-1", "demo-broker-1-0"];
+    let ips = pods.map(|pod| fake.get("pods", pod).unwrap()["status"]["podIP"].take());
+    for (pod, ip) in pods.into_iter().zip(ips.into_iter().rev()) {
+        fake.edit("pods", pod, |pod| pod["status"]["podIP"] = ip);
+    }
+    assert_eq!(selected().await, "demo-broker-0-0");
+    (fake.state().elected.get_mut("demo-broker-0").unwrap()).leader = Some("n2".to_owned());
+    assert_eq!(selected().await, "demo-broker-0-2");
 }

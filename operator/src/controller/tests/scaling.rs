@@ -226,9 +226,10 @@ async fn a_group_without_its_master_is_a_trouble_until_the_user_gives_it_up() {
 /// Makes the recorded absence of a group's master a long one.
 fn backdate_absence(fake: &FakeKube, stateful_set: &str) {
     fake.edit("statefulsets", stateful_set, |set| {
-        let since = &mut set["metadata"]["annotations"]["rocketcluster.io/master-absent-since"];
-        let (uid, _) = since.as_str().unwrap().split_once('/').unwrap();
-        *since = json!(format!("{uid}/2020-01-01T00:00:00Z"));
+        let mut record = record_of(set);
+        assert!(record["masterAbsence"].is_object());
+        record["masterAbsence"]["since"] = json!(0);
+        set["metadata"]["annotations"][ANNOTATION_RECORD] = json!(record.to_string());
     });
 }
 

@@ -16,8 +16,8 @@ use operator_core::build::build;
 use operator_core::plan::scaling::ScaleInBlockingBacklog;
 use operator_core::plan::{
     DisruptivePlanStep, ObservedCluster, ObservedPod, PlannedMembershipChange, ROLLBACK_REFUSED,
-    ROLLED_BACK, ReconcilePlan, desired_pods, effective_security, plan, recorded_controllers,
-    recorded_keys,
+    ROLLED_BACK, ReconcilePlan, Waits, desired_pods, effective_security, plan,
+    recorded_controllers, recorded_keys,
 };
 use operator_core::status::{SCALE_IN_REMEDY, removal};
 use operator_core::validate::{SecuritySettings, ValidatedClusterSpec};
@@ -93,6 +93,7 @@ impl LocalClusterSupervisor {
             if probes_only {
                 // As for a new cluster, the plan then has the final objects and no restarts.
                 observed.stateful_sets.clear();
+                observed.records.clear();
             }
             let mut plan = plan(&cluster, &observed);
             if let Some(refusal) = plan.refusals.first().filter(|_| plan.held) {
@@ -113,7 +114,7 @@ impl LocalClusterSupervisor {
             }
             // A start needs only the probes, too.
             if probes_only || is_first && observed.pods.iter().all(|p| p.ready && !p.terminating) {
-                plan.waiting = None;
+                plan.waiting = Waits::default();
             }
             self.report_progress(&plan, report);
             if plan.is_converged()
@@ -231,6 +232,7 @@ impl LocalClusterSupervisor {
         ObservedCluster {
             now: jiff::Timestamp::now(),
             stateful_sets,
+            records: self.applied_objects.records.clone(),
             pods: states.iter().filter_map(|p| self.observe_pod(p)).collect(),
             broker_ips: self
                 .desired_pods
@@ -365,12 +367,12 @@ impl LocalClusterSupervisor {
         let scale_in = plan.scaling.scale_in.as_ref();
         let refusal = plan.refusals.iter().chain(&report.refusals).next();
         let stopped = plan.refusals.iter().find(|r| r.reason == ROLLBACK_REFUSED);
+        let mut waiting = plan.waiting.clone();
+        waiting.merge(report.waiting);
         self.status_store.change(|s| {
             s.waiting_for = refusal
                 .map(|refusal| refusal.message.clone())
-                .or(report.members_unchanged)
-                .or(report.not_scaled)
-                .or_else(|| plan.waiting.clone());
+                .or_else(|| waiting.message().map(str::to_owned));
             s.scale_in = scale_in.map(removal);
             s.problem = scale_in
                 .and_then(|group| {

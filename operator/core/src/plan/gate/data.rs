@@ -8,13 +8,13 @@ use crate::build::{
 use crate::names;
 use crate::plan::group::ObservedBrokerGroup;
 use crate::plan::scaling::lost::{self, LostBrokerGroupEntry, MIN_ABSENCE_SECONDS};
-use crate::plan::scaling::remaining_backlog;
+use crate::plan::scaling::{recorded_close_reason, remaining_backlog};
 use crate::plan::update::build_effective;
 use crate::plan::{
     DesiredPod, ObservedPod, PodAvailability, check_healthy, desired_pods, outdated,
     target_revision,
 };
-use crate::validate::FailoverStage;
+use crate::validate::{BrokerGroupCloseReason, FailoverStage};
 
 fn is_being_deleted(pod: &str) -> String {
     format!("the claim {CLAIM}-{pod} is being deleted")
@@ -39,6 +39,17 @@ impl SafetyGate<'_> {
             Some(left) if left.is_quiet() && left.messages() == 0 => Ok(()),
             Some(_) => StepRisk::UnreadMessages.waits("it may have unread messages"),
         }
+    }
+
+    /// The group has never taken messages, and its master, if it runs, knows of none.
+    pub(super) fn was_never_open(&self, group: i32) -> Result<(), StepBlocker> {
+        let (cluster, observed) = (self.cluster, self.observed);
+        if recorded_close_reason(cluster, observed, group) == Some(BrokerGroupCloseReason::New)
+            && remaining_backlog(cluster, observed, group).is_none_or(|left| left.messages() == 0)
+        {
+            return Ok(());
+        }
+        StepRisk::UnreadMessages.waits("it may have unread messages")
     }
 
     /// The user has given up this very loss of the group, and it is more than a restart.

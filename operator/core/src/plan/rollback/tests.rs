@@ -5,21 +5,23 @@ use super::*;
 use crate::fixtures::{cluster, healthy};
 use crate::plan::{ReconcilePlan, plan};
 
+fn copy_rollout(plan: &ReconcilePlan, observed: &mut ObservedCluster) {
+    const SET: &str = "demo-namesrv";
+    observed.records.get_mut(SET).unwrap().rollout = plan.objects.records[SET].rollout.clone();
+}
+
 /// Makes a plan, and lets the next one see its record.
 fn reconcile(cluster: &ValidatedClusterSpec, observed: &mut ObservedCluster) -> ReconcilePlan {
     let plan = plan(cluster, observed);
-    let annotations = plan.objects.stateful_sets[0].annotations().clone();
-    *observed.stateful_sets[0].annotations_mut() = annotations;
+    copy_rollout(&plan, observed);
     plan
 }
 
 /// A cluster that was healthy with one spec, and whose pods all have another one now.
 fn changed(before: Value, after: Value) -> (ValidatedClusterSpec, ObservedCluster) {
     let (before, after) = (cluster(before), cluster(after));
-    let good = plan(&before, &healthy(&before)).objects;
-    let record = good.stateful_sets[0].annotations()[ANNOTATION_ROLLOUT].clone();
     let mut observed = healthy(&after);
-    (observed.stateful_sets[0].annotations_mut()).insert(ANNOTATION_ROLLOUT.to_owned(), record);
+    copy_rollout(&plan(&before, &healthy(&before)), &mut observed);
     (after, observed)
 }
 

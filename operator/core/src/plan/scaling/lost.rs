@@ -2,23 +2,19 @@
 //!
 //! An entry is about one loss of one group. It is stale if the group was created, or had a working
 //! master, while the entry was in the spec. The master must also have been absent for longer than
-//! a restart takes. Annotations of the group's StatefulSet keep both facts.
+//! a restart takes. The group's record keeps both facts.
 
-use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 
-use crate::build::{DesiredKubeObjects, LABEL_GROUP};
+use crate::build::DesiredKubeObjects;
 use crate::names;
 use crate::plan::{ObservedCluster, ObservedPod, ReplicationStatus};
+use crate::record::MasterAbsence;
 use crate::validate::ValidatedClusterSpec;
 
 /// How long a master must be absent before its group can be given up.
 pub(in crate::plan) const MIN_ABSENCE_SECONDS: i64 = 300;
-/// `SCOPE/TIME`: since when a group that is to be removed has had no master; see [`scope`].
-const ANNOTATION_ABSENT_SINCE: &str = "rocketcluster.io/master-absent-since";
-/// Present while the group's entry in `lostBrokerGroups` is stale.
-const ANNOTATION_STALE_ENTRY: &str = "rocketcluster.io/stale-lost-entry";
 
 /// The entry of a group in `lostBrokerGroups`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,25 +49,14 @@ pub(in crate::plan) fn entry(
     if !cluster.broker.scale_in.lost_broker_groups.contains(&name) {
         return LostBrokerGroupEntry::Missing;
     }
-    let is_stale = observed
-        .stateful_set(&names::broker_group(&cluster.name, group))
-        .is_none_or(|set| set.annotations().contains_key(ANNOTATION_STALE_ENTRY))
+    let is_stale = (observed.group_record(&cluster.name, group))
+        .is_none_or(|record| record.has_stale_lost_entry)
         || possible_masters(observed, group).any(|pod| pod.server.is_some());
     if is_stale {
         LostBrokerGroupEntry::Stale
     } else {
         LostBrokerGroupEntry::Current
     }
-}
-
-/// What a recorded absence is valid for. With the uid, a restored copy does not count. With the
-/// generation, neither does one from before a pause, during which the master may have been back.
-fn scope(cluster: &ValidatedClusterSpec, set: &StatefulSet) -> Option<String> {
-    Some(format!(
-        "{}@{}",
-        set.uid()?,
-        cluster.generation.unwrap_or(0)
-    ))
 }
 
 /// Since when a group has had no master; `None` if it may have one.
@@ -82,13 +67,13 @@ pub(in crate::plan) fn absent_since(
 ) -> Option<Timestamp> {
     let recorded = || {
         let set = observed.stateful_set(&names::broker_group(&cluster.name, group))?;
-        let (recorded_scope, time) = set
-            .annotations()
-            .get(ANNOTATION_ABSENT_SINCE)?
-            .split_once('/')?;
-        time.parse()
-            .ok()
-            .filter(|_| scope(cluster, set).as_deref() == Some(recorded_scope))
+        let absence = observed
+            .group_record(&cluster.name, group)?
+            .master_absence
+            .as_ref()?;
+        let is_current = set.metadata.uid.as_ref() == Some(&absence.stateful_set_uid)
+            && cluster.generation == absence.generation;
+        (Timestamp::from_second(absence.since).ok()).filter(|_| is_current)
     };
     possible_masters(observed, group)
         .next()
@@ -96,37 +81,30 @@ pub(in crate::plan) fn absent_since(
         .then(|| recorded().unwrap_or(observed.now))
 }
 
-/// Adds the annotations for the next reconcile. `wanted` is the number of groups in the spec.
-pub(in crate::plan) fn annotate(
+/// Records both facts for the next reconcile. `wanted` is the number of groups in the spec.
+pub(in crate::plan) fn record(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     wanted: i32,
     objects: &mut DesiredKubeObjects,
 ) {
-    for set in &mut objects.stateful_sets {
-        let name = set.name_any();
-        let Some(group) = set
-            .labels()
-            .get(LABEL_GROUP)
-            .and_then(|text| text.parse().ok())
-        else {
+    for group in 0..cluster.broker.groups {
+        let name = names::broker_group(&cluster.name, group);
+        let Some(record) = objects.records.get_mut(&name) else {
             continue;
         };
-        if entry(cluster, observed, group) == LostBrokerGroupEntry::Stale {
-            set.annotations_mut()
-                .insert(ANNOTATION_STALE_ENTRY.to_owned(), "true".to_owned());
-        }
+        record.has_stale_lost_entry =
+            entry(cluster, observed, group) == LostBrokerGroupEntry::Stale;
         if group >= wanted
             && !cluster.hibernated
             && let Some(since) = absent_since(cluster, observed, group)
-            && let Some(scope) = observed
-                .stateful_set(&name)
-                .and_then(|live| scope(cluster, live))
+            && let Some(uid) = observed.stateful_set(&name).and_then(|live| live.uid())
         {
-            set.annotations_mut().insert(
-                ANNOTATION_ABSENT_SINCE.to_owned(),
-                format!("{scope}/{since}"),
-            );
+            record.master_absence = Some(MasterAbsence {
+                since: since.as_second(),
+                stateful_set_uid: uid,
+                generation: cluster.generation,
+            });
         }
     }
 }

@@ -51,10 +51,7 @@ fn server(observed: &mut ObservedCluster, group: usize) -> &mut crate::plan::Obs
 
 fn note(observed: &mut ObservedCluster, group: i32, closed: BrokerGroupCloseReason) {
     let name = format!("demo-broker-{group}");
-    let mut sets = observed.stateful_sets.iter_mut();
-    let set = sets.find(|set| set.metadata.name.as_ref() == Some(&name));
-    let annotations = set.unwrap().metadata.annotations.get_or_insert_default();
-    annotations.insert(ANNOTATION_CLOSED.to_owned(), closed.as_str().to_owned());
+    observed.records.get_mut(&name).unwrap().close_reason = Some(closed);
     let values = &mut server(observed, group as usize).values;
     values.insert(PERMISSION.to_owned(), PERM_READ_ONLY.to_owned());
 }
@@ -160,6 +157,7 @@ fn a_broker_is_fenced_or_restarted_only_after_another_has_opened() {
     assert!(
         waits
             .waiting
+            .message()
             .unwrap()
             .ends_with("when broker-0 takes messages")
     );
@@ -354,7 +352,7 @@ fn a_new_group_is_closed_until_it_has_all_topics_but_the_ordered_ones() {
     assert!(required_reports(&three, &seen).inventory);
     let waits = plan(&three, &seen);
     assert_eq!(
-        waits.waiting.as_deref(),
+        waits.waiting.message(),
         Some(
             "broker-2 takes messages when it has the topics of all groups: the master of broker-2 does not answer"
         )

@@ -8,8 +8,10 @@ use super::*;
 use crate::controller::tests::security::tls_secret;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum HistoryEvent {
+pub(super) enum HistoryEvent {
     ChangeCluster,
+    /// Applies an earlier spec again, at whatever step the operator is.
+    RevertCluster,
     /// Creates or changes an object of the other four kinds.
     ChangeObject,
     DeleteObject,
@@ -20,12 +22,20 @@ enum HistoryEvent {
     DeletePod,
     /// Deletes the claim of a pod, which keeps it until it ends.
     DeleteClaim,
+    /// A broker starts again with an empty volume.
+    EmptyVolume,
+    /// `kubectl scale` on a StatefulSet.
+    ScaleByHand,
+    /// A ResourceQuota leaves no room for another pod.
+    LimitPods,
     /// Deletes the cluster, and applies it again.
     RecreateCluster,
     Evict,
     LoseNode,
     Restore,
     DeliverSecret,
+    /// Deletes the Secret with a variable of the pods.
+    DeleteSecret,
     TakeNodePort,
     /// Messages arrive that consumers have not read.
     Backlog,
@@ -38,7 +48,7 @@ const ALL_EVENTS: &[HistoryEvent] = &[
     ChangeCluster, ChangeCluster, ChangeCluster, ChangeCluster, ChangeObject, ChangeObject,
     DeleteObject, RecreateUser, DeleteAnything, DeleteService, DeletePod, Evict, LoseNode, Restore,
     DeliverSecret, TakeNodePort, Backlog, KillOperator, UpgradeOperator, DeleteClaim,
-    RecreateCluster,
+    RecreateCluster, RevertCluster, EmptyVolume, ScaleByHand, LimitPods, DeleteSecret,
 ];
 
 /// The fields and events that a history prefers. Drawn evenly from all, those that have to do with
@@ -75,7 +85,7 @@ pub(super) const THEMES: &[HistoryTheme] = &[
     HistoryTheme {
         start: r#"{"mode": "2m-2s-sync"}"#,
         fields: &["mode", "broker.replicasPerGroup", "broker.failover", "broker.fenced", "broker.groups"],
-        events: &[ChangeCluster, ChangeCluster, LoseNode, DeleteService, DeletePod, Evict, DeleteClaim],
+        events: &[ChangeCluster, ChangeCluster, LoseNode, DeleteService, DeletePod, Evict, DeleteClaim, ScaleByHand],
     },
     HistoryTheme {
         start: r#"{"mode": "dledger"}"#,
@@ -86,7 +96,17 @@ pub(super) const THEMES: &[HistoryTheme] = &[
         start: r#"{"mode": "multi-master", "broker": {"groups": 3, "rebalanceTopics": ["orders", "audit"],
             "scaleIn": {"lostBrokerGroups": ["broker-1", "broker-2"]}, "storage": {"whenScaled": "Delete"}}}"#,
         fields: &["broker.groups"],
-        events: &[ChangeCluster, ChangeCluster, Backlog, Backlog, DeletePod, DeletePod, RecreateCluster],
+        events: &[ChangeCluster, ChangeCluster, Backlog, Backlog, DeletePod, DeletePod, RecreateCluster, ScaleByHand],
+    },
+    HistoryTheme {
+        start: r#"{"mode": "multi-master"}"#,
+        fields: &["broker.groups", "broker.groups", "hibernated", "image.tag", "broker.pod.env", "broker.resources"],
+        events: &[ChangeCluster, ChangeCluster, ChangeCluster, RevertCluster, LimitPods, DeleteSecret, DeletePod],
+    },
+    HistoryTheme {
+        start: r#"{"mode": "dledger", "broker": {"replicasPerGroup": 5, "storage": {"whenScaled": "Delete"}}}"#,
+        fields: &["broker.replicasPerGroup", "hibernated"],
+        events: &[ChangeCluster, RevertCluster, ScaleByHand, LimitPods, DeleteAnything],
     },
 ];
 
@@ -97,6 +117,13 @@ const OBJECTS: [(&str, &str, &str); 5] = [
     ("rocketconsumergroups", "RocketConsumerGroup", "billing"),
     ("rocketusers", "RocketUser", "app"),
     ("rocketbackups", "RocketBackup", "nightly"),
+];
+/// What happens to a cluster whose update waits.
+pub(super) const UPDATE_INTERRUPTIONS: [fn(&mut History); 4] = [
+    |_| {},
+    |history| history.edit_spec("hibernated", json!(true)),
+    |history| history.delete("statefulsets", "demo-broker-0"),
+    |history| history.delete("configmaps", "demo-broker-0"),
 ];
 /// Fields that are drawn for a new object.
 const FIRST_FIELDS: usize = 4;
@@ -131,7 +158,7 @@ impl History {
     }
 
     pub(super) fn apply_spec(&mut self, spec: Value) {
-        self.model.specs.push(spec.clone());
+        self.model.note_spec(&spec);
         self.fake.user_applies("demo", spec);
     }
 
@@ -193,14 +220,47 @@ impl History {
         for _ in 0..self.dice.below(FIRST_FIELDS) {
             spec = self.draw_spec(&spec, true);
         }
-        self.log.push(format!("created with {spec}"));
-        self.apply_spec(spec);
+        self.create(spec);
         for object in OBJECTS {
             self.change_object(object);
         }
         if self.dice.below(2) == 0 {
             self.deliver_secret().await;
         }
+    }
+
+    pub(super) fn create(&mut self, spec: Value) {
+        self.log.push(format!("created with {spec}"));
+        self.apply_spec(spec);
+    }
+
+    fn revert_cluster(&mut self) {
+        let earlier = self.pick(&self.model.specs.clone());
+        if let Some(spec) = earlier.filter(|spec| may_follow(&self.spec(), spec)) {
+            self.log.push(format!("to {spec}"));
+            self.apply_spec(spec);
+        }
+    }
+
+    pub(super) fn scale_by_hand(&mut self, set: &str, replicas: usize) {
+        let Some(live) = self.fake.get("statefulsets", set) else {
+            return;
+        };
+        // While the operator removes pods, Kubernetes cannot tell who has lowered the number.
+        let policy = &live["spec"]["persistentVolumeClaimRetentionPolicy"];
+        if policy["whenScaled"] == "Delete" && self.model.may_remove_pods {
+            return;
+        }
+        self.log.push(format!("{set} is scaled to {replicas}"));
+        self.model.may_remove_pods = true;
+        (self.fake).edit("statefulsets", set, |set| {
+            set["spec"]["replicas"] = json!(replicas)
+        });
+    }
+
+    pub(super) fn limit_pods(&mut self) {
+        let pods = self.fake.names("pods").len();
+        self.fake.state().max_pods = Some(pods);
     }
 
     fn change_object(&mut self, (plural, kind, name): (&str, &str, &str)) {
@@ -232,7 +292,7 @@ impl History {
         format!("uid-event-{}", self.log.len())
     }
 
-    fn delete(&mut self, plural: &str, name: &str) {
+    pub(super) fn delete(&mut self, plural: &str, name: &str) {
         self.log.push(format!("{plural}/{name} is deleted"));
         self.note_deletion(plural, name);
         let mut state = self.fake.state();
@@ -259,6 +319,8 @@ impl History {
         };
         self.fake
             .insert("secrets", SECRET.get_or_init(make).await.clone());
+        self.fake
+            .insert("secrets", json!({"metadata": {"name": "db"}}));
     }
 
     pub(super) fn deliver_late_objects(&mut self) {
@@ -281,12 +343,24 @@ impl History {
         pods
     }
 
-    async fn happen(&mut self, event: HistoryEvent) -> Checked {
+    pub(super) async fn happen(&mut self, event: HistoryEvent) -> Checked {
         let brokers = self.brokers();
         let (broker, object) = (self.pick(&brokers), self.pick(&OBJECTS).unwrap());
         self.log.push(format!("{event:?}"));
         match (event, broker) {
             (ChangeCluster, _) => self.change_cluster(),
+            (RevertCluster, _) => self.revert_cluster(),
+            (EmptyVolume, Some(broker)) => {
+                self.delete("persistentvolumeclaims", &format!("data-{broker}"));
+            }
+            (ScaleByHand, _) => {
+                if let Some(set) = self.pick(&self.fake.names("statefulsets")) {
+                    let replicas = self.pick(&[0, 0, 1, 2, 4]).unwrap();
+                    self.scale_by_hand(&set, replicas);
+                }
+            }
+            (LimitPods, _) => self.limit_pods(),
+            (DeleteSecret, _) => self.delete("secrets", "db"),
             (ChangeObject, _) => self.change_object(object),
             (DeleteObject, _) => self.delete(object.0, object.2),
             (RecreateUser, _) => {
@@ -334,17 +408,17 @@ impl History {
                 self.fake.crash_after(1 + self.dice.below(6), when);
             }
             (UpgradeOperator, _) => self.upgrade_operator(),
-            (DeleteService | DeletePod | DeleteClaim | Evict | LoseNode, None) => {}
+            (DeleteService | DeletePod | DeleteClaim | EmptyVolume | Evict | LoseNode, None) => {}
         }
         Ok(())
     }
 
-    fn upgrade_operator(&mut self) {
+    pub(super) fn upgrade_operator(&mut self) {
         self.version += 1;
         self.restart_operator();
     }
 
-    fn add_backlog(&mut self) {
+    pub(super) fn add_backlog(&mut self) {
         let unread = protocol::body::UnreadMessages {
             groups: vec![protocol::body::UnreadByGroup {
                 group: "billing".to_owned(),
@@ -376,7 +450,7 @@ impl History {
     }
 
     /// The cluster is deleted, and applied again with this spec.
-    fn recreate_cluster(&mut self, spec: Value) -> Checked {
+    pub(super) fn recreate_cluster(&mut self, spec: Value) -> Checked {
         self.log
             .push("the cluster is deleted and applied again".to_owned());
         self.check_owned_claims()?;
@@ -399,7 +473,8 @@ impl History {
                 if self.theme.events.contains(&UpgradeOperator) {
                     self.log.push(format!("{UpgradeOperator:?}"));
                     self.upgrade_operator();
-                    self.check_update_policy().await?;
+                    let interruption = self.pick(&UPDATE_INTERRUPTIONS).unwrap();
+                    self.check_update_policy(interruption).await?;
                 }
                 return self.check_forecast().await;
             }
@@ -415,6 +490,7 @@ impl History {
                 brokers.rotate_left(first);
                 self.check_drain(&brokers)?;
             }
+            4 => self.check_ignored_pod().await?,
             _ => {}
         }
         for _ in 0..EVENTS_PER_ROUND {
@@ -435,18 +511,24 @@ impl History {
     /// One step of Kubernetes, with load balancers, nodes and the retention of volumes.
     pub(super) fn run_kubernetes(&mut self) -> Checked {
         self.fake.state().collect_garbage();
-        for name in self.fake.names("statefulsets") {
-            let set = self.fake.get("statefulsets", &name).unwrap()["spec"].take();
-            if set["persistentVolumeClaimRetentionPolicy"]["whenScaled"] == "Delete" {
-                self.delete_claims(&name, set["replicas"].as_i64().unwrap())?;
-            }
+        let deletes_claims = |(name, set): (&String, &Value)| {
+            let policy = &set["spec"]["persistentVolumeClaimRetentionPolicy"];
+            let replicas = set["spec"]["replicas"].as_i64().unwrap();
+            (policy["whenScaled"] == "Delete").then(|| (name.clone(), replicas))
+        };
+        let sets =
+            Vec::from_iter((self.fake.state().all_of("statefulsets")).filter_map(deletes_claims));
+        for (name, replicas) in sets {
+            self.delete_claims(&name, replicas)?;
         }
         // A container that ends reads its file again at the next start.
         let ends = |file: Option<&str>| file.is_none_or(|file| file.contains("endsTheStart="));
-        for name in self.fake.names("pods") {
-            let pod = self.fake.get("pods", &name).unwrap();
-            let started_with = pod["metadata"]["annotations"]["started-with"].as_str();
-            if ends(started_with) && !ends(self.file_of(&name).as_deref()) {
+        let has_ended = |(name, pod): (&String, &Value)| {
+            ends(pod["metadata"]["annotations"]["started-with"].as_str()).then(|| name.clone())
+        };
+        let ended = Vec::from_iter(self.fake.state().all_of("pods").filter_map(has_ended));
+        for name in ended {
+            if !ends(self.file_of(&name).as_deref()) {
                 self.fake.state().delete("pods", &name);
             }
         }

@@ -5,9 +5,11 @@
 //! * [`events`]: what users, Kubernetes and accidents do.
 //! * [`oracle`]: the rules. They look at the simulated processes, and use no code of the plan.
 //! * [`remedies`]: what a person does who reads the status.
+//! * [`accidents`]: histories that were seen on a real Kubernetes.
 //!
 //! `SIMULATION_SEEDS=from..to` selects other seeds.
 
+mod accidents;
 mod events;
 mod generators;
 mod oracle;
@@ -72,21 +74,29 @@ impl History {
     }
 
     fn cluster(&self) -> Value {
-        self.fake.get("rocketclusters", "demo").unwrap_or_default()
+        self.read_cluster(Value::clone)
+    }
+
+    /// Saves the copy of the whole object.
+    fn read_cluster(&self, read: impl FnOnce(&Value) -> Value) -> Value {
+        let state = self.fake.state();
+        let cluster = state.all_of("rocketclusters").next();
+        read(cluster.map_or(&Value::Null, |(_, cluster)| cluster))
     }
 
     fn spec(&self) -> Value {
-        self.cluster()["spec"].take()
+        self.read_cluster(|cluster| cluster["spec"].clone())
     }
 
     /// The condition of the cluster, if the operator has written it for the current spec.
     fn condition(&self, kind: &str) -> Value {
-        let cluster = self.cluster();
-        let all = cluster["status"]["conditions"].as_array().into_iter();
-        let found = all.flatten().find(|c| {
-            c["type"] == kind && c["observedGeneration"] == cluster["metadata"]["generation"]
-        });
-        found.cloned().unwrap_or_default()
+        self.read_cluster(|cluster| {
+            let all = cluster["status"]["conditions"].as_array().into_iter();
+            let found = all.flatten().find(|c| {
+                c["type"] == kind && c["observedGeneration"] == cluster["metadata"]["generation"]
+            });
+            found.cloned().unwrap_or_default()
+        })
     }
 
     fn restart_operator(&mut self) {
@@ -181,13 +191,13 @@ impl History {
 }
 
 /// What went wrong in the history of this seed, with its events.
-fn run_seed(seed: u64) -> Option<String> {
+fn run_seed(seed: u64, play: impl AsyncFnOnce(&mut History) -> Checked) -> Option<String> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().start_paused(true).build().unwrap();
     runtime.block_on(async {
         clock::start();
         let mut history = History::new(seed, 1);
-        let RuleViolation { rule, what } = history.run().await.err()?;
+        let RuleViolation { rule, what } = play(&mut history).await.err()?;
         let says =
             ["Progressing", "Degraded"].map(|kind| history.condition(kind)["message"].take());
         let (log, spec) = (history.log.join("\n"), history.spec());
@@ -203,6 +213,6 @@ fn the_six_rules_hold_in_any_history() {
         let (from, to) = text.split_once("..").expect("SIMULATION_SEEDS=from..to");
         from.parse().unwrap()..to.parse().unwrap()
     });
-    let failures = Vec::from_iter(seeds.filter_map(run_seed));
+    let failures = Vec::from_iter(seeds.filter_map(|seed| run_seed(seed, History::run)));
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }

@@ -1,6 +1,6 @@
 //! The six rules, as comparisons of the simulated cluster before and after a step.
 
-use operator_core::build::config_hash;
+use operator_core::build::{ANNOTATION_IGNORE, ANNOTATION_RESTART, config_hash};
 use operator_core::plan::forecast::forecast;
 use operator_core::plan::scaling::TopicSummary;
 use operator_core::security::PASSWORD;
@@ -38,6 +38,9 @@ impl SafetyRule {
 
 /// A master must be gone for so many seconds before its group can be given up.
 const LOST_AFTER_SECONDS: i64 = 300;
+
+/// A topic that somebody has made on all groups without a RocketTopic.
+const HAND_MADE_TOPIC: &str = "legacy";
 
 /// Each protection: the field that asks for it, its value, and what the pods then have.
 const PROTECTIONS: [(&str, Option<&str>, &str); 4] = [
@@ -78,9 +81,26 @@ pub(super) struct HistoryModel {
     restarted: BTreeSet<String>,
     /// The uid of the user that was last seen ready.
     ready_user: Value,
+    /// The spec has changed, or a StatefulSet was scaled, since the cluster was last at rest.
+    pub(super) may_remove_pods: bool,
+    /// A group has lost all its volumes since then, and the topics that were made by hand.
+    has_lost_volumes: bool,
+    /// Groups that were added without old volumes, and have never had a pod.
+    pub(super) unused_groups: BTreeSet<String>,
+    /// The rollbacks of the current spec.
+    pub(super) rollbacks: usize,
+    is_rolled_back: bool,
 }
 
 impl HistoryModel {
+    pub(super) fn note_spec(&mut self, spec: &Value) {
+        if self.specs.last() != Some(spec) {
+            (self.rollbacks, self.is_rolled_back) = (0, false);
+        }
+        self.may_remove_pods = true;
+        self.specs.push(spec.clone());
+    }
+
     pub(super) fn note_object(&mut self, object: &Value) {
         if object["spec"]["whenDeleted"] == "Delete" {
             let name = object["metadata"]["name"].as_str().unwrap();
@@ -92,6 +112,7 @@ impl HistoryModel {
     pub(super) fn note_new_cluster(&mut self) {
         self.revoked.clear();
         self.volumes.clear();
+        self.unused_groups.clear();
     }
 }
 
@@ -116,6 +137,8 @@ pub(super) struct ClusterFacts {
     /// The groups whose volumes go with their StatefulSet.
     drops_volumes: BTreeSet<String>,
     has_name_server: bool,
+    /// The image of each StatefulSet.
+    images: BTreeMap<String, String>,
 }
 
 impl ClusterFacts {
@@ -145,6 +168,11 @@ fn set_of(pod: &str) -> &str {
     pod.rsplit_once('-').unwrap().0
 }
 
+fn image_of(pod: &Value) -> String {
+    let image = pod["spec"]["containers"][0]["image"].as_str();
+    image.unwrap().to_owned()
+}
+
 fn has_owner(object: &Value) -> bool {
     object["metadata"]["ownerReferences"][0].is_object()
 }
@@ -169,6 +197,9 @@ impl History {
             writable: BTreeSet::new(),
             drops_volumes: BTreeSet::new(),
             has_name_server: state.has_name_server(),
+            images: (sets.iter())
+                .map(|(name, set)| ((*name).clone(), image_of(&set["spec"]["template"])))
+                .collect(),
         };
         let mut groups: BTreeSet<String> = sets.keys().map(|set| (*set).clone()).collect();
         for (name, pod) in state.all_of("pods") {
@@ -186,6 +217,7 @@ impl History {
                 has_reason_to_restart: revision
                     != Some(&meta["labels"]["controller-revision-hash"])
                     || !meta["annotations"][REBUILD].is_null()
+                    || !meta["annotations"][ANNOTATION_RESTART].is_null()
                     || pod["status"]["containerStatuses"][0]["state"]["waiting"].is_object()
                     || name.contains("-broker-") && !state.is_reachable(name),
                 changes_mode: new.is_some_and(|new| elects(new) != elects(old)),
@@ -212,7 +244,8 @@ impl History {
 
     /// The file with which a pod would start now.
     pub(super) fn file_of(&self, pod: &str) -> Option<String> {
-        let files = self.fake.get("configmaps", set_of(pod))?;
+        let state = self.fake.state();
+        let (_, files) = (state.all_of("configmaps")).find(|(name, _)| *name == set_of(pod))?;
         Some(files["data"][format!("{pod}.conf")].as_str()?.to_owned())
     }
 
@@ -263,9 +296,50 @@ impl History {
         {
             return TrueStatus.broken("the cluster is ready, and no send works");
         }
+        self.note_unused_groups(before, after);
+        let degraded = self.condition("Degraded");
+        if let Some(message) = degraded["message"].as_str().filter(|_| has_succeeded) {
+            let is_rolled_back = message.contains("their last good settings");
+            self.model.rollbacks += usize::from(is_rolled_back && !self.model.is_rolled_back);
+            self.model.is_rolled_back = is_rolled_back;
+        }
+        self.check_images(before, after)?;
         self.check_new_queues(before, after)?;
         self.check_owned_claims()?;
         self.check_protections()
+    }
+
+    fn note_unused_groups(&mut self, before: &ClusterFacts, after: &ClusterFacts) {
+        let is_added = |set: &&String| {
+            !before.topics.is_empty()
+                && !before.topics.contains_key(*set)
+                && self.fake.state().claims_of(set).next().is_none()
+        };
+        let added = Vec::from_iter(after.topics.keys().filter(is_added).cloned());
+        let unused = &mut self.model.unused_groups;
+        unused.extend(added);
+        unused.retain(|set| {
+            after.topics.contains_key(set) && after.pods.keys().all(|pod| set_of(pod) != set)
+        });
+    }
+
+    /// An image that cannot be pulled reaches no StatefulSet, unless nothing else is known.
+    fn check_images(&self, before: &ClusterFacts, after: &ClusterFacts) -> Checked {
+        let is_bad = |image: &String| image.ends_with(":bad");
+        for (set, _) in after.images.iter().filter(|(_, image)| is_bad(image)) {
+            let is_broker = set.contains("-broker-");
+            let earlier = before.images.iter();
+            let mut earlier =
+                (earlier.filter(|(other, _)| other.contains("-broker-") == is_broker)).peekable();
+            if earlier.peek().is_some()
+                && !earlier.any(|(_, image)| is_bad(image))
+                && !self.any_spec(|spec| spec["updates"]["skipImageCheck"] == true)
+            {
+                return Availability
+                    .broken(format!("{set} gets an image that has not passed its check"));
+            }
+        }
+        Ok(())
     }
 
     /// A topic whose last queues this group had, and has no longer.
@@ -423,8 +497,14 @@ impl History {
         for set in (0..3).map(|group| format!("demo-broker-{group}")) {
             let now = state.volumes_of(&set);
             let before = self.model.volumes.insert(set.clone(), now.clone());
-            if now.is_empty() || before.is_some_and(|b| !b.is_empty() && b.is_disjoint(&now)) {
+            let was_used = before.as_ref().is_some_and(|before| !before.is_empty());
+            let is_empty =
+                now.is_empty() || was_used && before.is_some_and(|b| b.is_disjoint(&now));
+            if is_empty {
                 state.empty_group(&set);
+            }
+            if was_used && is_empty && state.all_of("statefulsets").any(|(name, _)| *name == set) {
+                self.model.has_lost_volumes = true;
             }
             if state.master_of(&set).is_some() {
                 let now = clock::simulated().unwrap().as_second();
@@ -552,6 +632,7 @@ impl History {
                 return Convergence.broken(format!("the volume of {pod} stays small"));
             }
         }
+        self.check_hand_made_topic(&facts)?;
         let state = self.fake.state();
         if let Some(set) = (state.stores.unread.keys()).find(|set| !facts.topics.contains_key(*set))
         {
@@ -581,6 +662,28 @@ impl History {
             }
         }
         self.model.specs = vec![spec];
+        self.model.may_remove_pods = false;
+        Ok(())
+    }
+
+    /// However a group has come to be, it has the topics of the others. Then a person makes the
+    /// topic where it was lost.
+    fn check_hand_made_topic(&mut self, facts: &ClusterFacts) -> Checked {
+        let (with, without): (Vec<_>, Vec<_>) =
+            (facts.topics.keys()).partition(|set| facts.has_queues(set, HAND_MADE_TOPIC));
+        let is_lost = std::mem::take(&mut self.model.has_lost_volumes);
+        if !with.is_empty() && !without.is_empty() && !is_lost {
+            return Convergence.broken(format!("{without:?} lack a topic that {with:?} have"));
+        }
+        let topic = TopicSummary {
+            write_queues: 4,
+            ..TopicSummary::default()
+        };
+        let tables = &mut self.fake.state().stores.tables;
+        for set in without {
+            let topics = &mut tables.entry(set.clone()).or_default().topics;
+            topics.insert(HAND_MADE_TOPIC.to_owned(), topic);
+        }
         Ok(())
     }
 
@@ -624,13 +727,55 @@ impl History {
     }
 
     /// After an upgrade of the operator.
-    pub(super) async fn check_update_policy(&mut self) -> Checked {
+    pub(super) async fn check_update_policy(&mut self, interruption: fn(&mut Self)) -> Checked {
+        let images = self.facts().images;
         self.model.restarted.clear();
         self.come_to_rest().await?;
-        if self.spec()["updates"]["policy"] == "Manual" && !self.model.restarted.is_empty() {
+        if self.spec()["updates"]["policy"] != "Manual" {
+            return Ok(());
+        }
+        if !self.model.restarted.is_empty() {
             return NoSurprise.broken("an update begins against the policy");
         }
+        interruption(self);
+        self.come_to_rest().await?;
+        if self.facts().images != images {
+            return NoSurprise.broken("the cluster takes an update against the policy");
+        }
         Ok(())
+    }
+
+    /// In a group that can spare two slaves, one without a node that is ignored does not keep
+    /// another one from restarting.
+    pub(super) async fn check_ignored_pod(&mut self) -> Checked {
+        const STEPS: usize = 4;
+        let (spec, facts) = (self.spec(), self.facts());
+        let master = self.fake.state().master_of("demo-broker-0").cloned();
+        let pods = facts
+            .pods
+            .keys()
+            .filter(|pod| set_of(pod) == "demo-broker-0");
+        let slaves = Vec::from_iter(pods.filter(|pod| Some(*pod) != master.as_ref()));
+        let needed = if spec["mode"] == "dledger" { 4 } else { 3 };
+        if slaves.len() < needed {
+            return Ok(());
+        }
+        let (lost, asked) = (slaves[0], slaves[1]);
+        self.log.push(format!(
+            "{lost} has no node and is ignored, {asked} is to restart"
+        ));
+        self.fake.lose_node_of(&[lost]);
+        self.step(STEP_TIME).await?;
+        annotate(&self.fake, lost, ANNOTATION_IGNORE, "true");
+        annotate(&self.fake, asked, ANNOTATION_RESTART, "in-turn");
+        self.model.restarted.clear();
+        for _ in 0..STEPS {
+            self.step(STEP_TIME).await?;
+        }
+        if !self.model.restarted.contains(asked) {
+            return Convergence.broken(format!("{lost} is ignored, and holds {asked} back"));
+        }
+        self.come_to_rest().await
     }
 
     /// One change of a cluster at rest does what `kubectl rocket plan` says.

@@ -1,6 +1,7 @@
 //! What a person does who reads the condition `Degraded`, and knows nothing else.
 
 use super::*;
+use crate::fixtures::bad_changes::OVER_QUOTA;
 
 /// The text between two others.
 fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {
@@ -27,7 +28,7 @@ impl History {
         let message = degraded["message"].as_str().unwrap_or_default();
         let world = |fake: &FakeKube| {
             let state = fake.state();
-            (state.progress(), state.taken_ports.len())
+            (state.progress(), state.taken_ports.len(), state.max_pods)
         };
         let before = world(&self.fake);
         if let Some(command) = between(message, "`kubectl annotate pod ", " --overwrite`") {
@@ -38,7 +39,12 @@ impl History {
             }
         } else if deletions::save_volume(&self.fake, message) {
             self.note_empty_groups();
-        } else if message.contains("the Secret mine cannot be used: it does not exist") {
+        } else if message.contains(OVER_QUOTA) && self.needs_more_quota() {
+            self.fake.state().max_pods = None;
+        } else if message.contains("the Secret mine cannot be used: it does not exist")
+            || message.contains("secret \"db\" not found")
+                && self.fake.get("secrets", "db").is_none()
+        {
             self.deliver_secret().await;
         } else if let Some(mistake) = mistake(&self.spec())
             && [
@@ -58,12 +64,35 @@ impl History {
             self.add_names("rebalanceTopics", topics.split("; "));
         } else if let Some(group) = between(message, "consumer group ", " is offline") {
             self.add_names("scaleIn.ignoredConsumerGroups", [group]);
+        } else if message.contains("each change of it is tried once") && self.has_had_its_retry() {
+            let label = self.log.len().to_string();
+            self.edit_spec(
+                "networkPolicy.clients",
+                json!([{"podSelector": {"matchLabels": {"retry": label}}}]),
+            );
         }
         let helps = before != world(&self.fake);
         if helps {
             self.log.push(format!("the remedy of: {message}"));
         }
         helps
+    }
+
+    /// Nobody raises a quota for a group that is not wanted and has never run.
+    fn needs_more_quota(&self) -> bool {
+        let groups = self.spec()["broker"]["groups"].as_i64();
+        let is_surplus = |set: &String| {
+            self.model.unused_groups.contains(set)
+                && set.rsplit('-').next().unwrap().parse().ok() >= groups
+        };
+        let state = self.fake.state();
+        state.max_pods.is_some()
+            && (state.no_pods.is_empty() || !state.no_pods.keys().all(is_surplus))
+    }
+
+    /// Otherwise the operator has to try a correct spec again by itself.
+    fn has_had_its_retry(&self) -> bool {
+        self.model.rollbacks > 1 || self.spec()["updates"]["skipImageCheck"] == true
     }
 
     /// Adds to a list below `spec.broker`.

@@ -1,0 +1,83 @@
+//! What a cluster waits for.
+
+use std::collections::BTreeMap;
+
+/// Why a cluster is not yet as its spec says. The status names the first one, in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WaitReason {
+    /// Kubernetes refuses to evict the pod that is to restart.
+    EvictionRefused,
+    /// A server has not taken the topics that it needs because groups come or go.
+    MetadataCopyFailed,
+    /// A leader or the controller has not changed the members of a group.
+    MembershipChangeFailed,
+    /// The next restart would leave a group without a majority.
+    QuorumAtRisk,
+    /// A group takes over from a master of Apache RocketMQ.
+    Migration,
+    /// A pod is left running, because it keeps a claim that is being deleted.
+    ClaimTerminating,
+    /// A group changes its size, or its pods stop for hibernation.
+    Resize,
+    ImageCheck,
+    /// A pod is missing or unhealthy, or its restart has to wait.
+    Pods,
+    /// A group no longer passes the send check.
+    SendCheck,
+    /// Failover is being turned on or off.
+    Failover,
+    /// A new group does not have all topics yet.
+    ScaleOut,
+    /// A broker is fenced when another one can take its messages.
+    Fence,
+    /// A Secret of the spec cannot be used.
+    Secret,
+    /// Kubernetes has not seen the last change of a StatefulSet.
+    Revision,
+    VolumeExpansion,
+    /// An address for clients outside of the Kubernetes cluster is missing.
+    ExternalAddress,
+}
+
+/// Everything that a cluster waits for, with one sentence for each reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Waits(BTreeMap<WaitReason, String>);
+
+impl Waits {
+    /// Adds a wait if there is a message, and the reason has none yet.
+    pub fn add(&mut self, reason: WaitReason, message: Option<String>) {
+        if let Some(message) = message {
+            self.0.entry(reason).or_insert(message);
+        }
+    }
+
+    /// Adds the waits of `other`.
+    pub fn merge(&mut self, other: Self) {
+        for (reason, message) in other.0 {
+            self.add(reason, Some(message));
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn contains(&self, reason: WaitReason) -> bool {
+        self.0.contains_key(&reason)
+    }
+
+    /// The sentence of the first reason.
+    pub fn message(&self) -> Option<&str> {
+        self.0.values().next().map(String::as_str)
+    }
+}
+
+impl FromIterator<(WaitReason, Option<String>)> for Waits {
+    fn from_iter<I: IntoIterator<Item = (WaitReason, Option<String>)>>(all: I) -> Self {
+        let mut waits = Self::default();
+        for (reason, message) in all {
+            waits.add(reason, message);
+        }
+        waits
+    }
+}

@@ -1,0 +1,178 @@
+//! What the operator records about each StatefulSet, because live objects cannot tell it: anybody
+//! may scale, edit or delete them (`docs/adr/0020-records.md`).
+//!
+//! A record is JSON in an annotation of its StatefulSet, so it changes together with the pod
+//! template. The ConfigMap with the same name has a copy, which counts while the StatefulSet has
+//! none. ConfigMaps are applied first, so the copy is never the older one.
+
+use std::collections::BTreeMap;
+
+use config::properties::config_hash;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{ConfigMap, PodTemplateSpec, ResourceRequirements};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::{Deserialize, Serialize};
+
+use crate::api::PodOverrides;
+use crate::validate::{BrokerGroupCloseReason, FailoverStage, MigrationStage};
+
+/// The annotation with a [`StatefulSetRecord`].
+pub const ANNOTATION_RECORD: &str = "rocketcluster.io/record";
+
+/// The records of a cluster, by the name of their StatefulSet.
+pub type StatefulSetRecords = BTreeMap<String, StatefulSetRecord>;
+
+/// What the next reconcile has to know about the name servers or a broker group.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StatefulSetRecord {
+    /// The number of pods, also while the cluster hibernates.
+    pub(crate) replicas: i32,
+    pub(crate) applied: AppliedPodSettings,
+    /// While an update of the operator waits: the fingerprint of what the pods would get.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) pending_update: Option<String>,
+    /// Why the broker group takes no new messages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) close_reason: Option<BrokerGroupCloseReason>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) failover_stage: FailoverStage,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) migration_stage: Option<MigrationStage>,
+    /// Only of a group that is to be removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) master_absence: Option<MasterAbsence>,
+    /// The group was created, or had a working master, while `lostBrokerGroups` named it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) has_stale_lost_entry: bool,
+    /// Only of the name servers: how many of them host the controller.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) controllers: Option<i32>,
+    /// Only of the name servers, for the whole cluster.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) rollout: RolloutRecord,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl StatefulSetRecord {
+    /// The record in an object; `None` if it has none that can be read.
+    pub fn read(meta: &ObjectMeta) -> Option<Self> {
+        serde_json::from_str(meta.annotations.as_ref()?.get(ANNOTATION_RECORD)?).ok()
+    }
+
+    /// The records in these objects. Of those with the same name the first one counts, so
+    /// StatefulSets must come before ConfigMaps.
+    pub fn read_all<'a>(objects: impl IntoIterator<Item = &'a ObjectMeta>) -> StatefulSetRecords {
+        let mut records = StatefulSetRecords::new();
+        for meta in objects {
+            if let Some(name) = (meta.name.as_ref()).filter(|name| !records.contains_key(*name))
+                && let Some(record) = Self::read(meta)
+            {
+                records.insert(name.clone(), record);
+            }
+        }
+        records
+    }
+
+    pub(crate) fn write(&self, set: &mut StatefulSet, files: &mut ConfigMap) {
+        // Its types always serialize.
+        let text = serde_json::to_string(self).unwrap_or_default();
+        for meta in [&mut set.metadata, &mut files.metadata] {
+            let annotations = meta.annotations.get_or_insert_default();
+            annotations.insert(ANNOTATION_RECORD.to_owned(), text.clone());
+        }
+    }
+}
+
+/// The pod template and the files of a StatefulSet, and what they were made from.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct AppliedPodSettings {
+    pub(crate) operator_version: String,
+    /// See [`crate::spec_hash`].
+    pub(crate) spec_hash: String,
+    /// Without the defaults that the API server adds. A new image gets here only after its check.
+    pub(crate) template: PodTemplateSpec,
+    /// Of each file, by ordinal. Keys that running brokers take do not count.
+    pub(crate) config_hashes: Vec<String>,
+}
+
+impl AppliedPodSettings {
+    /// The image of the server.
+    pub(crate) fn image(&self) -> Option<&str> {
+        let pod = self.template.spec.as_ref()?;
+        pod.containers.first()?.image.as_deref()
+    }
+}
+
+/// The value of [`AppliedPodSettings::config_hashes`] for these files.
+pub(crate) fn config_hashes(files: Option<&BTreeMap<String, String>>) -> Vec<String> {
+    let texts = files.into_iter().flat_map(BTreeMap::values);
+    texts.map(|text| config_hash(text.as_bytes())).collect()
+}
+
+/// Since when a broker group has had no master.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct MasterAbsence {
+    /// In seconds since 1970.
+    pub(crate) since: i64,
+    /// A restored copy of the StatefulSet has another uid, so its record does not count.
+    pub(crate) stateful_set_uid: String,
+    /// Nor does one from before a pause, during which the master may have been back.
+    pub(crate) generation: Option<i64>,
+}
+
+/// What the next reconcile has to know about a change of the pods.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct RolloutRecord {
+    /// Name servers, then brokers.
+    pub(crate) components: [ComponentRolloutRecord; 2],
+    /// Groups that have passed a send check in this rolling restart, with the fingerprint of the
+    /// spec at that time.
+    pub(crate) passed: BTreeMap<i32, String>,
+    /// The scope of a rollback that has ended because its cause seemed to be gone.
+    pub(crate) retried_scope: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ComponentRolloutRecord {
+    pub(crate) last_good: Option<RevertibleSettings>,
+    /// A server has run with another image since, and may have written what the old one cannot
+    /// read.
+    pub(crate) has_run_other_image: bool,
+    /// A pod that may still recover, and since when it fails, in seconds since 1970.
+    pub(crate) suspect: Option<(String, i64)>,
+    pub(crate) rollback: Option<Rollback>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Rollback {
+    /// A fingerprint of the object, its generation and the version of the operator.
+    pub(crate) scope: String,
+    /// The pod that failed.
+    pub(crate) uid: Option<String>,
+    pub(crate) why: String,
+    /// The server was never started, for example for lack of a Secret, of quota or of a node.
+    pub(crate) has_external_cause: bool,
+}
+
+/// The settings of a component that a rollback restores.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RevertibleSettings {
+    pub(crate) image: String,
+    /// Without keys that running brokers take.
+    pub(crate) config: BTreeMap<String, String>,
+    pub(crate) shutdown_drain_ms: Option<u32>,
+    pub(crate) resources: Option<ResourceRequirements>,
+    pub(crate) pod: PodOverrides,
+    /// Fingerprints of what is never rolled back, by its name in messages.
+    pub(crate) irreversible: BTreeMap<String, String>,
+}

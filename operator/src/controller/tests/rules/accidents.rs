@@ -1,0 +1,240 @@
+//! Accidents that were seen on a real Kubernetes, and other ways to the same states. The rules and
+//! remedies of the seeded histories decide about them.
+
+use super::events::HistoryEvent::LimitPods;
+use super::events::UPDATE_INTERRUPTIONS;
+use super::*;
+
+/// Steps after which a change of these small clusters has gone as far as it can.
+const STEPS: usize = 8;
+
+/// Lets something happen to a cluster at rest, which then has to come to rest again. `patch` is
+/// merged into a small spec of this mode.
+fn play(mode: &str, patch: Value, accident: impl AsyncFnOnce(&mut History) -> Checked) {
+    let storage = json!({"size": "1Gi"});
+    let mut spec = json!({"mode": mode, "nameServer": {"replicas": 1, "storage": storage},
+        "broker": {"groups": 1, "storage": storage}});
+    crate::fixtures::merge_patch(&mut spec, &patch);
+    let failure = run_seed(0, async |history| {
+        history.create(spec);
+        history.come_to_rest().await?;
+        accident(history).await?;
+        history.come_to_rest().await
+    });
+    assert!(failure.is_none(), "{}", failure.unwrap());
+}
+
+impl History {
+    async fn wait(&mut self) -> Checked {
+        for _ in 0..STEPS {
+            self.step(STEP_TIME).await?;
+        }
+        Ok(())
+    }
+
+    async fn change(&mut self, path: &str, value: Value) -> Checked {
+        self.edit_spec(path, value);
+        self.wait().await
+    }
+
+    fn tags(&self) -> BTreeSet<String> {
+        let tag = |(_, pod): (&String, &Value)| {
+            let image = pod["spec"]["containers"][0]["image"].as_str().unwrap();
+            image.rsplit(':').next().unwrap().to_owned()
+        };
+        self.fake.state().all_of("pods").map(tag).collect()
+    }
+}
+
+#[test]
+fn a_group_that_a_quota_has_kept_from_running_goes_at_once() {
+    for (mode, has_run_before) in [
+        ("multi-master", false),
+        ("multi-master", true),
+        ("dledger", false),
+    ] {
+        play(mode, json!({}), async |history| {
+            for groups in [2, 1].into_iter().filter(|_| has_run_before) {
+                history.edit_spec("broker.groups", json!(groups));
+                history.come_to_rest().await?;
+            }
+            history.happen(LimitPods).await?;
+            history.change("broker.groups", json!(3)).await?;
+            history.edit_spec("broker.groups", json!(1));
+            history.edit_spec("broker.pod.annotations", json!({"a": "b"}));
+            history.come_to_rest().await?;
+            assert!(history.fake.state().max_pods.is_some());
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_group_with_unread_messages_is_drained_although_it_is_not_open() {
+    play(
+        "multi-master",
+        json!({"broker": {"groups": 2}}),
+        async |history| {
+            history.add_backlog();
+            history.delete("statefulsets", "demo-broker-1");
+            history.limit_pods();
+            history.wait().await?;
+            history.change("broker.groups", json!(1)).await
+        },
+    );
+}
+
+#[test]
+fn a_stateful_set_that_is_scaled_by_hand_gets_its_size_back_and_keeps_its_volumes() {
+    let storage = json!({"storage": {"whenScaled": "Delete"}});
+    for (mode, set, replicas) in [
+        ("dledger", "demo-broker-0", 0),
+        ("dledger", "demo-broker-0", 1),
+        ("dledger", "demo-broker-0", 5),
+        ("2m-2s-sync", "demo-broker-0", 0),
+        ("single-master", "demo-namesrv", 0),
+    ] {
+        play(
+            mode,
+            json!({"broker": storage, "nameServer": storage}),
+            async |history| {
+                let volumes = history.fake.state().volumes_of(set);
+                let services = history.fake.names("services");
+                history.scale_by_hand(set, replicas);
+                history.run_kubernetes()?;
+                history.step(STEP_TIME).await?;
+                assert_eq!(history.fake.names("services"), services);
+                assert!(history.fake.state().volumes_of(set).is_superset(&volumes));
+                Ok(())
+            },
+        );
+    }
+}
+
+#[test]
+fn the_only_copy_is_not_restarted_while_its_claim_is_being_deleted() {
+    play("single-master", json!({}), async |history| {
+        history.fake.delete_claim_of("demo-broker-0-0");
+        history
+            .change("broker.pod.annotations", json!({"a": "b"}))
+            .await
+    });
+}
+
+#[test]
+fn a_group_that_is_being_drained_outlives_its_cluster() {
+    let broker = json!({"groups": 2, "storage": {"whenScaled": "Delete"}});
+    play("multi-master", json!({"broker": broker}), async |history| {
+        history.add_backlog();
+        history.change("broker.groups", json!(1)).await?;
+        history.recreate_cluster(history.spec())
+    });
+}
+
+#[test]
+fn an_image_that_has_failed_its_check_reaches_no_pod() {
+    let accidents: [fn(&mut History); 4] = [
+        |history| history.edit_spec("broker.groups", json!(2)),
+        |history| {
+            for pod in history.fake.names("pods") {
+                history.delete("pods", &pod);
+            }
+        },
+        |history| history.delete("statefulsets", "demo-broker-0"),
+        |history| history.edit_spec("hibernated", json!(true)),
+    ];
+    for accident in accidents {
+        play("multi-master", json!({}), async |history| {
+            history.change("image.tag", json!("bad")).await?;
+            accident(history);
+            history.wait().await?;
+            history.change("hibernated", Value::Null).await?;
+            assert_eq!(history.tags(), ["v1".to_owned()].into());
+            assert_eq!(
+                json!(history.facts().writable.len()),
+                history.spec()["broker"]["groups"]
+            );
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_group_that_is_added_while_nothing_runs_gets_the_topics() {
+    play("multi-master", json!({}), async |history| {
+        history.change("hibernated", json!(true)).await?;
+        history.change("broker.groups", json!(2)).await
+    });
+    for is_begun in [false, true] {
+        play("multi-master", json!({}), async |history| {
+            if is_begun {
+                history.limit_pods();
+                history.change("broker.groups", json!(2)).await?;
+            }
+            let mut spec = history.spec();
+            spec["broker"]["groups"] = json!(2);
+            history.recreate_cluster(spec)
+        });
+    }
+}
+
+#[test]
+fn a_rollback_ends_when_its_cause_is_gone() {
+    let env = json!([{"name": "DB", "valueFrom": {"secretKeyRef": {"name": "db", "key": "url"}}}]);
+    for path in ["broker.pod.env", "nameServer.pod.env"] {
+        play("multi-master", json!({}), async |history| {
+            history.change(path, env.clone()).await?;
+            history.wait().await?;
+            assert_eq!(history.condition("Degraded")["reason"], "RolledBack");
+            let generation = history.cluster()["metadata"]["generation"].take();
+            history.deliver_secret().await;
+            history.come_to_rest().await?;
+            assert_eq!(history.cluster()["metadata"]["generation"], generation);
+            assert_eq!(history.model.rollbacks, 1);
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn an_ignored_pod_is_left_out_of_its_budget() {
+    for (mode, replicas) in [("2m-2s-async", 4), ("dledger", 5)] {
+        let patch = json!({"broker": {"replicasPerGroup": replicas}});
+        play(mode, patch, History::check_ignored_pod);
+    }
+}
+
+#[test]
+fn an_ignored_member_still_counts_for_the_majority() {
+    play("dledger", json!({}), async |history| {
+        history.fake.lose_node_of(&["demo-broker-0-2"]);
+        history.step(STEP_TIME).await?;
+        annotate(
+            &history.fake,
+            "demo-broker-0-2",
+            "rocketcluster.io/ignore",
+            "true",
+        );
+        history.wait().await?;
+        assert!(!history.fake.evict("demo-broker-0-1"));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_cluster_keeps_its_version_until_somebody_asks() {
+    let manual = json!({"updates": {"policy": "Manual"}});
+    for interruption in UPDATE_INTERRUPTIONS {
+        play("multi-master", manual.clone(), async |history| {
+            history.upgrade_operator();
+            history.check_update_policy(interruption).await
+        });
+    }
+    play("multi-master", manual, async |history| {
+        history.upgrade_operator();
+        history.edit_spec("broker.groups", json!(2));
+        history.come_to_rest().await?;
+        assert_eq!(history.tags(), ["v1".to_owned()].into());
+        Ok(())
+    });
+}
