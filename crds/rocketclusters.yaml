@@ -159,12 +159,116 @@ spec:
                     grpcBootstrapPort goes with host or LoadBalancer; otherwise the status lists
                     the IPs of several brokers
                   rule: "!has(self.grpcBootstrapPort) || has(self.host) || self.type == 'LoadBalancer'"
+              bootstrap:
+                description: "The data with which a new cluster begins. It cannot be added later. Default: none."
+                properties:
+                  migration:
+                    description: |-
+                      A running cluster of Apache RocketMQ from which the cluster copies everything, and takes
+                      over. Remove it when all clients use the new name servers; that restarts the brokers one by
+                      one.
+                    properties:
+                      drainPeriod:
+                        description: |-
+                          Time between taking an old master out of the routes and its first refused message, so that
+                          producers move to other groups; at most 240s. Default: 35s, because clients ask for routes
+                          every 30 s; 0s if there is only one group.
+                        maxLength: 8
+                        pattern: ^(0|[1-9][0-9]*)[smhd]$
+                        type: string
+                      nameServers:
+                        description: |-
+                          All name servers of the old cluster, each as host:port. The brokers register with them, too.
+                          The operator must be able to resolve the names from its own namespace.
+                        items:
+                          maxLength: 260
+                          pattern: ^[a-zA-Z0-9][a-zA-Z0-9._-]*:[0-9]{1,5}$
+                          type: string
+                        maxItems: 16
+                        minItems: 1
+                        type: array
+                      takeOver:
+                        description: |-
+                          Names of the broker groups that take over from their old masters, one after the other. The
+                          operator makes the old master refuse messages, and promotes the new one when it has all of
+                          them. Until then, removing a name opens the old master again. A name counts only if it
+                          is added after its group was created.
+                        items:
+                          maxLength: 127
+                          minLength: 1
+                          type: string
+                        maxItems: 999
+                        type: array
+                    required:
+                    - nameServers
+                    type: object
+                    x-kubernetes-validations:
+                    - fieldPath: .drainPeriod
+                      message: must be from 0s to 240s
+                      rule: "!has(self.drainPeriod) || [int(self.drainPeriod.substring(0, size(self.drainPeriod) - 1)) * {'s': 1, 'm': 60, 'h': 3600, 'd': 86400}[self.drainPeriod.substring(size(self.drainPeriod) - 1)]].all(s, s >= 0 && s <= 240)"
+                  restore:
+                    description: The backup with which the cluster begins. Existing data is never replaced.
+                    properties:
+                      at:
+                        description: |-
+                          Restore the state of this time, for example 2026-01-31T12:00:00Z. Default: the newest
+                          backup.
+                        maxLength: 35
+                        pattern: >-
+                          ^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}(\.[0-9]{1,9})?(Z|[+-][0-9]{2}:[0-9]{2})$
+                        type: string
+                      backup:
+                        description: Restore the backup that was made for the RocketBackup with this name.
+                        maxLength: 253
+                        minLength: 1
+                        pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                        type: string
+                      cluster:
+                        description: "The name of the old cluster. Default: the name of this one."
+                        maxLength: 41
+                        minLength: 1
+                        pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                        type: string
+                      from:
+                        description: "Where the backups are: `broker.backup.to` of the old cluster."
+                        maxLength: 512
+                        pattern: ^s3://[a-zA-Z0-9._-]+(/[a-zA-Z0-9._-]+)*$
+                        type: string
+                      namespace:
+                        description: "The namespace of the old cluster. Default: the namespace of this one."
+                        maxLength: 63
+                        minLength: 1
+                        pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                        type: string
+                      secretRef:
+                        description: "A Secret as in `broker.backup.secretRef`. Default: the role of the pods' service account."
+                        properties:
+                          name:
+                            description: The name of a Secret in the namespace of this object.
+                            maxLength: 253
+                            minLength: 1
+                            pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
+                    required:
+                    - from
+                    type: object
+                    x-kubernetes-validations:
+                    - message: set only one of `at` and `backup`
+                      rule: "!(has(self.at) && has(self.backup))"
+                type: object
+                x-kubernetes-validations:
+                - message: set only one of `restore` and `migration`
+                  rule: "!(has(self.restore) && has(self.migration))"
               broker:
                 default:
                   config: {}
                   namePrefix: broker
                   pod:
                     antiAffinity: Preferred
+                    zoneSpread: Preferred
                   scaleIn: {}
                   storage:
                     size: 20Gi
@@ -186,7 +290,7 @@ spec:
                               Time between two drills. One that has failed is repeated after an hour at the
                               latest.
                             maxLength: 8
-                            pattern: ^[1-9][0-9]*[smhd]$
+                            pattern: ^(0|[1-9][0-9]*)[smhd]$
                             type: string
                           storageClassName:
                             description: "Storage class of this volume. Default: the cluster's default class."
@@ -201,37 +305,36 @@ spec:
                             pattern: ^[1-9][0-9]{0,14}(Ki|Mi|Gi|Ti|k|M|G|T)$
                             type: string
                         type: object
+                        x-kubernetes-map-type: atomic
                         x-kubernetes-validations:
                         - message: storageClassName needs volumeSize
                           rule: has(self.volumeSize) || !has(self.storageClassName)
+                        - fieldPath: .every
+                          message: must be at least 1s
+                          rule: "!has(self.every) || [int(self.every.substring(0, size(self.every) - 1)) * {'s': 1, 'm': 60, 'h': 3600, 'd': 86400}[self.every.substring(size(self.every) - 1)]].all(s, s >= 1)"
                       every:
                         default: 30s
                         description: |-
                           Time between two backups, for example 30s or 5m. The newest messages are not saved for about
                           this long.
                         maxLength: 8
-                        pattern: ^[1-9][0-9]*[smhd]$
+                        pattern: ^(0|[1-9][0-9]*)[smhd]$
                         type: string
                       keep:
                         description: "How long old backups are kept, for example 7d. Default: for ever."
                         maxLength: 8
-                        pattern: ^[1-9][0-9]*[smhd]$
+                        pattern: ^(0|[1-9][0-9]*)[smhd]$
                         type: string
                       resources:
                         description: |-
                           Resource requests and limits of the sidecar. It needs up to 256 MiB of memory while it saves
-                          large logs.
+                          large logs. Default: requests of 20m and 64Mi, and a memory limit of 512Mi, or 1Gi with
+                          drills.
                         properties:
                           claims:
                             items:
-                              properties:
-                                name:
-                                  type: string
-                                request:
-                                  type: string
-                              required:
-                              - name
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             type: array
                           limits:
                             additionalProperties:
@@ -248,14 +351,21 @@ spec:
                           empty only if the object store answers that there is none. So the same file serves on the
                           first day and after a disaster.
                         type: boolean
-                      secretName:
+                      secretRef:
                         description: |-
                           A Secret whose keys are environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
                           AWS_REGION, AWS_ENDPOINT_URL; and ca.crt for a server with a private CA. Changes need no
                           restart. Default: the role of the pods' service account.
-                        maxLength: 253
-                        minLength: 1
-                        type: string
+                        properties:
+                          name:
+                            description: The name of a Secret in the namespace of this object.
+                            maxLength: 253
+                            minLength: 1
+                            pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
                       to:
                         description: "Where to save: s3://bucket/directory. Each broker uses the directory NAMESPACE/POD below it."
                         maxLength: 512
@@ -264,6 +374,13 @@ spec:
                     required:
                     - to
                     type: object
+                    x-kubernetes-validations:
+                    - fieldPath: .every
+                      message: must be at least 1s
+                      rule: "!has(self.every) || [int(self.every.substring(0, size(self.every) - 1)) * {'s': 1, 'm': 60, 'h': 3600, 'd': 86400}[self.every.substring(size(self.every) - 1)]].all(s, s >= 1)"
+                    - fieldPath: .keep
+                      message: must be at least 1s
+                      rule: "!has(self.keep) || [int(self.keep.substring(0, size(self.keep) - 1)) * {'s': 1, 'm': 60, 'h': 3600, 'd': 86400}[self.keep.substring(size(self.keep) - 1)]].all(s, s >= 1)"
                   config:
                     additionalProperties:
                       x-kubernetes-preserve-unknown-fields: true
@@ -276,15 +393,21 @@ spec:
                       The PodDisruptionBudgets of the brokers. A group that takes sends without any one of its
                       brokers has its own; other groups share one in twos or threes.
                     properties:
-                      enabled:
-                        description: "With false the operator makes none, for example because you have your own. Default: true."
-                        type: boolean
                       maxUnavailable:
                         description: "Pods of one budget that may be missing. With more, a drain can stop all sends. Default: 1."
                         format: int32
                         maximum: 27.0
                         minimum: 1.0
                         type: integer
+                      policy:
+                        description: |-
+                          Managed (the default): the operator makes the budgets. Unmanaged: it makes none, for example
+                          because you have your own.
+                        enum:
+                        - Managed
+                        - Unmanaged
+                        - null
+                        type: string
                     type: object
                   failover:
                     description: |-
@@ -303,6 +426,7 @@ spec:
                         - null
                         type: string
                     type: object
+                    x-kubernetes-map-type: atomic
                   fenced:
                     description: |-
                       Pods of brokers that take no new messages, for example because of a bad disk. Consumers
@@ -315,53 +439,13 @@ spec:
                     type: array
                   groups:
                     description: |-
-                      Number of broker groups (broker names). Default: 1 in single-master and dledger, else 2. The
-                      operator writes the default here, because autoscalers read it. It then stays when the mode
-                      changes.
+                      Number of broker groups (broker names). Default: 1 in single-master; otherwise the groups
+                      that exist, and at least 1 in dledger and 2 in the other modes. An autoscaler needs a number
+                      here.
                     format: int32
                     maximum: 999.0
                     minimum: 1.0
                     type: integer
-                  migration:
-                    description: |-
-                      A running cluster of Apache RocketMQ from which a new cluster copies everything, and takes
-                      over. Remove it when all clients use the new name servers; that restarts the brokers one by
-                      one.
-                    properties:
-                      drainSeconds:
-                        description: |-
-                          Seconds between taking an old master out of the routes and its first refused message, so
-                          that producers move to other groups. Default: 35, because clients ask for routes every
-                          30 s; 0 if there is only one group.
-                        format: int32
-                        maximum: 240.0
-                        minimum: 0.0
-                        type: integer
-                      nameServers:
-                        description: |-
-                          All name servers of the old cluster, each as host:port. The brokers register with them, too.
-                          The operator must be able to resolve the names from its own namespace.
-                        items:
-                          maxLength: 260
-                          pattern: ^[a-zA-Z0-9][a-zA-Z0-9._-]*:[0-9]{1,5}$
-                          type: string
-                        maxItems: 16
-                        minItems: 1
-                        type: array
-                      takeOver:
-                        description: |-
-                          Names of the broker groups that take over from their old masters, one after the other. The
-                          operator makes the old master refuse messages, and promotes the new one when it has all of
-                          them. Until then, removing a name opens the old master again.
-                        items:
-                          maxLength: 127
-                          minLength: 1
-                          type: string
-                        maxItems: 999
-                        type: array
-                    required:
-                    - nameServers
-                    type: object
                   namePrefix:
                     default: broker
                     description: |-
@@ -385,394 +469,21 @@ spec:
                   pod:
                     default:
                       antiAffinity: Preferred
+                      zoneSpread: Preferred
                     description: Settings of the pods.
                     properties:
                       affinity:
                         description: Replaces the default affinity, which antiAffinity describes.
                         properties:
                           nodeAffinity:
-                            properties:
-                              preferredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    preference:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchFields:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                      type: object
-                                    weight:
-                                      format: int32
-                                      type: integer
-                                  required:
-                                  - preference
-                                  - weight
-                                  type: object
-                                type: array
-                              requiredDuringSchedulingIgnoredDuringExecution:
-                                properties:
-                                  nodeSelectorTerms:
-                                    items:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchFields:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                      type: object
-                                    type: array
-                                required:
-                                - nodeSelectorTerms
-                                type: object
                             type: object
+                            x-kubernetes-preserve-unknown-fields: true
                           podAffinity:
-                            properties:
-                              preferredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    podAffinityTerm:
-                                      properties:
-                                        labelSelector:
-                                          properties:
-                                            matchExpressions:
-                                              items:
-                                                properties:
-                                                  key:
-                                                    type: string
-                                                  operator:
-                                                    type: string
-                                                  values:
-                                                    items:
-                                                      type: string
-                                                    type: array
-                                                required:
-                                                - key
-                                                - operator
-                                                type: object
-                                              type: array
-                                            matchLabels:
-                                              additionalProperties:
-                                                type: string
-                                              type: object
-                                          type: object
-                                        matchLabelKeys:
-                                          items:
-                                            type: string
-                                          type: array
-                                        mismatchLabelKeys:
-                                          items:
-                                            type: string
-                                          type: array
-                                        namespaceSelector:
-                                          properties:
-                                            matchExpressions:
-                                              items:
-                                                properties:
-                                                  key:
-                                                    type: string
-                                                  operator:
-                                                    type: string
-                                                  values:
-                                                    items:
-                                                      type: string
-                                                    type: array
-                                                required:
-                                                - key
-                                                - operator
-                                                type: object
-                                              type: array
-                                            matchLabels:
-                                              additionalProperties:
-                                                type: string
-                                              type: object
-                                          type: object
-                                        namespaces:
-                                          items:
-                                            type: string
-                                          type: array
-                                        topologyKey:
-                                          type: string
-                                      required:
-                                      - topologyKey
-                                      type: object
-                                    weight:
-                                      format: int32
-                                      type: integer
-                                  required:
-                                  - podAffinityTerm
-                                  - weight
-                                  type: object
-                                type: array
-                              requiredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    labelSelector:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchLabels:
-                                          additionalProperties:
-                                            type: string
-                                          type: object
-                                      type: object
-                                    matchLabelKeys:
-                                      items:
-                                        type: string
-                                      type: array
-                                    mismatchLabelKeys:
-                                      items:
-                                        type: string
-                                      type: array
-                                    namespaceSelector:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchLabels:
-                                          additionalProperties:
-                                            type: string
-                                          type: object
-                                      type: object
-                                    namespaces:
-                                      items:
-                                        type: string
-                                      type: array
-                                    topologyKey:
-                                      type: string
-                                  required:
-                                  - topologyKey
-                                  type: object
-                                type: array
                             type: object
+                            x-kubernetes-preserve-unknown-fields: true
                           podAntiAffinity:
-                            properties:
-                              preferredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    podAffinityTerm:
-                                      properties:
-                                        labelSelector:
-                                          properties:
-                                            matchExpressions:
-                                              items:
-                                                properties:
-                                                  key:
-                                                    type: string
-                                                  operator:
-                                                    type: string
-                                                  values:
-                                                    items:
-                                                      type: string
-                                                    type: array
-                                                required:
-                                                - key
-                                                - operator
-                                                type: object
-                                              type: array
-                                            matchLabels:
-                                              additionalProperties:
-                                                type: string
-                                              type: object
-                                          type: object
-                                        matchLabelKeys:
-                                          items:
-                                            type: string
-                                          type: array
-                                        mismatchLabelKeys:
-                                          items:
-                                            type: string
-                                          type: array
-                                        namespaceSelector:
-                                          properties:
-                                            matchExpressions:
-                                              items:
-                                                properties:
-                                                  key:
-                                                    type: string
-                                                  operator:
-                                                    type: string
-                                                  values:
-                                                    items:
-                                                      type: string
-                                                    type: array
-                                                required:
-                                                - key
-                                                - operator
-                                                type: object
-                                              type: array
-                                            matchLabels:
-                                              additionalProperties:
-                                                type: string
-                                              type: object
-                                          type: object
-                                        namespaces:
-                                          items:
-                                            type: string
-                                          type: array
-                                        topologyKey:
-                                          type: string
-                                      required:
-                                      - topologyKey
-                                      type: object
-                                    weight:
-                                      format: int32
-                                      type: integer
-                                  required:
-                                  - podAffinityTerm
-                                  - weight
-                                  type: object
-                                type: array
-                              requiredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    labelSelector:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchLabels:
-                                          additionalProperties:
-                                            type: string
-                                          type: object
-                                      type: object
-                                    matchLabelKeys:
-                                      items:
-                                        type: string
-                                      type: array
-                                    mismatchLabelKeys:
-                                      items:
-                                        type: string
-                                      type: array
-                                    namespaceSelector:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchLabels:
-                                          additionalProperties:
-                                            type: string
-                                          type: object
-                                      type: object
-                                    namespaces:
-                                      items:
-                                        type: string
-                                      type: array
-                                    topologyKey:
-                                      type: string
-                                  required:
-                                  - topologyKey
-                                  type: object
-                                type: array
                             type: object
+                            x-kubernetes-preserve-unknown-fields: true
                         type: object
                       annotations:
                         additionalProperties:
@@ -801,67 +512,8 @@ spec:
                             value:
                               type: string
                             valueFrom:
-                              properties:
-                                configMapKeyRef:
-                                  properties:
-                                    key:
-                                      type: string
-                                    name:
-                                      type: string
-                                    optional:
-                                      type: boolean
-                                  required:
-                                  - key
-                                  - name
-                                  type: object
-                                fieldRef:
-                                  properties:
-                                    apiVersion:
-                                      type: string
-                                    fieldPath:
-                                      type: string
-                                  required:
-                                  - fieldPath
-                                  type: object
-                                fileKeyRef:
-                                  properties:
-                                    key:
-                                      type: string
-                                    optional:
-                                      type: boolean
-                                    path:
-                                      type: string
-                                    volumeName:
-                                      type: string
-                                  required:
-                                  - key
-                                  - path
-                                  - volumeName
-                                  type: object
-                                resourceFieldRef:
-                                  properties:
-                                    containerName:
-                                      type: string
-                                    divisor:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    resource:
-                                      type: string
-                                  required:
-                                  - resource
-                                  type: object
-                                secretKeyRef:
-                                  properties:
-                                    key:
-                                      type: string
-                                    name:
-                                      type: string
-                                    optional:
-                                      type: boolean
-                                  required:
-                                  - key
-                                  - name
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                           required:
                           - name
                           type: object
@@ -894,579 +546,55 @@ spec:
                               type: array
                             env:
                               items:
-                                properties:
-                                  name:
-                                    type: string
-                                  value:
-                                    type: string
-                                  valueFrom:
-                                    properties:
-                                      configMapKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - key
-                                        - name
-                                        type: object
-                                      fieldRef:
-                                        properties:
-                                          apiVersion:
-                                            type: string
-                                          fieldPath:
-                                            type: string
-                                        required:
-                                        - fieldPath
-                                        type: object
-                                      fileKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                          path:
-                                            type: string
-                                          volumeName:
-                                            type: string
-                                        required:
-                                        - key
-                                        - path
-                                        - volumeName
-                                        type: object
-                                      resourceFieldRef:
-                                        properties:
-                                          containerName:
-                                            type: string
-                                          divisor:
-                                            x-kubernetes-preserve-unknown-fields: true
-                                          resource:
-                                            type: string
-                                        required:
-                                        - resource
-                                        type: object
-                                      secretKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - key
-                                        - name
-                                        type: object
-                                    type: object
-                                required:
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             envFrom:
                               items:
-                                properties:
-                                  configMapRef:
-                                    properties:
-                                      name:
-                                        type: string
-                                      optional:
-                                        type: boolean
-                                    required:
-                                    - name
-                                    type: object
-                                  prefix:
-                                    type: string
-                                  secretRef:
-                                    properties:
-                                      name:
-                                        type: string
-                                      optional:
-                                        type: boolean
-                                    required:
-                                    - name
-                                    type: object
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             image:
                               type: string
                             imagePullPolicy:
                               type: string
                             lifecycle:
-                              properties:
-                                postStart:
-                                  properties:
-                                    exec:
-                                      properties:
-                                        command:
-                                          items:
-                                            type: string
-                                          type: array
-                                      type: object
-                                    httpGet:
-                                      properties:
-                                        host:
-                                          type: string
-                                        httpHeaders:
-                                          items:
-                                            properties:
-                                              name:
-                                                type: string
-                                              value:
-                                                type: string
-                                            required:
-                                            - name
-                                            - value
-                                            type: object
-                                          type: array
-                                        path:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                        scheme:
-                                          type: string
-                                      required:
-                                      - port
-                                      type: object
-                                    sleep:
-                                      properties:
-                                        seconds:
-                                          format: int64
-                                          type: integer
-                                      required:
-                                      - seconds
-                                      type: object
-                                    tcpSocket:
-                                      properties:
-                                        host:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                      required:
-                                      - port
-                                      type: object
-                                  type: object
-                                preStop:
-                                  properties:
-                                    exec:
-                                      properties:
-                                        command:
-                                          items:
-                                            type: string
-                                          type: array
-                                      type: object
-                                    httpGet:
-                                      properties:
-                                        host:
-                                          type: string
-                                        httpHeaders:
-                                          items:
-                                            properties:
-                                              name:
-                                                type: string
-                                              value:
-                                                type: string
-                                            required:
-                                            - name
-                                            - value
-                                            type: object
-                                          type: array
-                                        path:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                        scheme:
-                                          type: string
-                                      required:
-                                      - port
-                                      type: object
-                                    sleep:
-                                      properties:
-                                        seconds:
-                                          format: int64
-                                          type: integer
-                                      required:
-                                      - seconds
-                                      type: object
-                                    tcpSocket:
-                                      properties:
-                                        host:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                      required:
-                                      - port
-                                      type: object
-                                  type: object
-                                stopSignal:
-                                  type: string
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             livenessProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             name:
                               type: string
                             ports:
                               items:
-                                properties:
-                                  containerPort:
-                                    format: int32
-                                    type: integer
-                                  hostIP:
-                                    type: string
-                                  hostPort:
-                                    format: int32
-                                    type: integer
-                                  name:
-                                    type: string
-                                  protocol:
-                                    type: string
-                                required:
-                                - containerPort
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             readinessProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             resizePolicy:
                               items:
-                                properties:
-                                  resourceName:
-                                    type: string
-                                  restartPolicy:
-                                    type: string
-                                required:
-                                - resourceName
-                                - restartPolicy
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             resources:
-                              properties:
-                                claims:
-                                  items:
-                                    properties:
-                                      name:
-                                        type: string
-                                      request:
-                                        type: string
-                                    required:
-                                    - name
-                                    type: object
-                                  type: array
-                                limits:
-                                  additionalProperties:
-                                    x-kubernetes-preserve-unknown-fields: true
-                                  type: object
-                                requests:
-                                  additionalProperties:
-                                    x-kubernetes-preserve-unknown-fields: true
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             restartPolicy:
                               type: string
                             restartPolicyRules:
                               items:
-                                properties:
-                                  action:
-                                    type: string
-                                  exitCodes:
-                                    properties:
-                                      operator:
-                                        type: string
-                                      values:
-                                        items:
-                                          format: int32
-                                          type: integer
-                                        type: array
-                                    required:
-                                    - operator
-                                    type: object
-                                required:
-                                - action
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             securityContext:
-                              properties:
-                                allowPrivilegeEscalation:
-                                  type: boolean
-                                appArmorProfile:
-                                  properties:
-                                    localhostProfile:
-                                      type: string
-                                    type:
-                                      type: string
-                                  required:
-                                  - type
-                                  type: object
-                                capabilities:
-                                  properties:
-                                    add:
-                                      items:
-                                        type: string
-                                      type: array
-                                    drop:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                privileged:
-                                  type: boolean
-                                procMount:
-                                  type: string
-                                readOnlyRootFilesystem:
-                                  type: boolean
-                                runAsGroup:
-                                  format: int64
-                                  type: integer
-                                runAsNonRoot:
-                                  type: boolean
-                                runAsUser:
-                                  format: int64
-                                  type: integer
-                                seLinuxOptions:
-                                  properties:
-                                    level:
-                                      type: string
-                                    role:
-                                      type: string
-                                    type:
-                                      type: string
-                                    user:
-                                      type: string
-                                  type: object
-                                seccompProfile:
-                                  properties:
-                                    localhostProfile:
-                                      type: string
-                                    type:
-                                      type: string
-                                  required:
-                                  - type
-                                  type: object
-                                windowsOptions:
-                                  properties:
-                                    gmsaCredentialSpec:
-                                      type: string
-                                    gmsaCredentialSpecName:
-                                      type: string
-                                    hostProcess:
-                                      type: boolean
-                                    runAsUserName:
-                                      type: string
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             startupProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             stdin:
                               type: boolean
                             stdinOnce:
@@ -1479,37 +607,13 @@ spec:
                               type: boolean
                             volumeDevices:
                               items:
-                                properties:
-                                  devicePath:
-                                    type: string
-                                  name:
-                                    type: string
-                                required:
-                                - devicePath
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             volumeMounts:
                               items:
-                                properties:
-                                  mountPath:
-                                    type: string
-                                  mountPropagation:
-                                    type: string
-                                  name:
-                                    type: string
-                                  readOnly:
-                                    type: boolean
-                                  recursiveReadOnly:
-                                    type: string
-                                  subPath:
-                                    type: string
-                                  subPathExpr:
-                                    type: string
-                                required:
-                                - mountPath
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             workingDir:
                               type: string
@@ -1556,579 +660,55 @@ spec:
                               type: array
                             env:
                               items:
-                                properties:
-                                  name:
-                                    type: string
-                                  value:
-                                    type: string
-                                  valueFrom:
-                                    properties:
-                                      configMapKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - key
-                                        - name
-                                        type: object
-                                      fieldRef:
-                                        properties:
-                                          apiVersion:
-                                            type: string
-                                          fieldPath:
-                                            type: string
-                                        required:
-                                        - fieldPath
-                                        type: object
-                                      fileKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                          path:
-                                            type: string
-                                          volumeName:
-                                            type: string
-                                        required:
-                                        - key
-                                        - path
-                                        - volumeName
-                                        type: object
-                                      resourceFieldRef:
-                                        properties:
-                                          containerName:
-                                            type: string
-                                          divisor:
-                                            x-kubernetes-preserve-unknown-fields: true
-                                          resource:
-                                            type: string
-                                        required:
-                                        - resource
-                                        type: object
-                                      secretKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - key
-                                        - name
-                                        type: object
-                                    type: object
-                                required:
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             envFrom:
                               items:
-                                properties:
-                                  configMapRef:
-                                    properties:
-                                      name:
-                                        type: string
-                                      optional:
-                                        type: boolean
-                                    required:
-                                    - name
-                                    type: object
-                                  prefix:
-                                    type: string
-                                  secretRef:
-                                    properties:
-                                      name:
-                                        type: string
-                                      optional:
-                                        type: boolean
-                                    required:
-                                    - name
-                                    type: object
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             image:
                               type: string
                             imagePullPolicy:
                               type: string
                             lifecycle:
-                              properties:
-                                postStart:
-                                  properties:
-                                    exec:
-                                      properties:
-                                        command:
-                                          items:
-                                            type: string
-                                          type: array
-                                      type: object
-                                    httpGet:
-                                      properties:
-                                        host:
-                                          type: string
-                                        httpHeaders:
-                                          items:
-                                            properties:
-                                              name:
-                                                type: string
-                                              value:
-                                                type: string
-                                            required:
-                                            - name
-                                            - value
-                                            type: object
-                                          type: array
-                                        path:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                        scheme:
-                                          type: string
-                                      required:
-                                      - port
-                                      type: object
-                                    sleep:
-                                      properties:
-                                        seconds:
-                                          format: int64
-                                          type: integer
-                                      required:
-                                      - seconds
-                                      type: object
-                                    tcpSocket:
-                                      properties:
-                                        host:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                      required:
-                                      - port
-                                      type: object
-                                  type: object
-                                preStop:
-                                  properties:
-                                    exec:
-                                      properties:
-                                        command:
-                                          items:
-                                            type: string
-                                          type: array
-                                      type: object
-                                    httpGet:
-                                      properties:
-                                        host:
-                                          type: string
-                                        httpHeaders:
-                                          items:
-                                            properties:
-                                              name:
-                                                type: string
-                                              value:
-                                                type: string
-                                            required:
-                                            - name
-                                            - value
-                                            type: object
-                                          type: array
-                                        path:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                        scheme:
-                                          type: string
-                                      required:
-                                      - port
-                                      type: object
-                                    sleep:
-                                      properties:
-                                        seconds:
-                                          format: int64
-                                          type: integer
-                                      required:
-                                      - seconds
-                                      type: object
-                                    tcpSocket:
-                                      properties:
-                                        host:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                      required:
-                                      - port
-                                      type: object
-                                  type: object
-                                stopSignal:
-                                  type: string
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             livenessProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             name:
                               type: string
                             ports:
                               items:
-                                properties:
-                                  containerPort:
-                                    format: int32
-                                    type: integer
-                                  hostIP:
-                                    type: string
-                                  hostPort:
-                                    format: int32
-                                    type: integer
-                                  name:
-                                    type: string
-                                  protocol:
-                                    type: string
-                                required:
-                                - containerPort
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             readinessProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             resizePolicy:
                               items:
-                                properties:
-                                  resourceName:
-                                    type: string
-                                  restartPolicy:
-                                    type: string
-                                required:
-                                - resourceName
-                                - restartPolicy
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             resources:
-                              properties:
-                                claims:
-                                  items:
-                                    properties:
-                                      name:
-                                        type: string
-                                      request:
-                                        type: string
-                                    required:
-                                    - name
-                                    type: object
-                                  type: array
-                                limits:
-                                  additionalProperties:
-                                    x-kubernetes-preserve-unknown-fields: true
-                                  type: object
-                                requests:
-                                  additionalProperties:
-                                    x-kubernetes-preserve-unknown-fields: true
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             restartPolicy:
                               type: string
                             restartPolicyRules:
                               items:
-                                properties:
-                                  action:
-                                    type: string
-                                  exitCodes:
-                                    properties:
-                                      operator:
-                                        type: string
-                                      values:
-                                        items:
-                                          format: int32
-                                          type: integer
-                                        type: array
-                                    required:
-                                    - operator
-                                    type: object
-                                required:
-                                - action
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             securityContext:
-                              properties:
-                                allowPrivilegeEscalation:
-                                  type: boolean
-                                appArmorProfile:
-                                  properties:
-                                    localhostProfile:
-                                      type: string
-                                    type:
-                                      type: string
-                                  required:
-                                  - type
-                                  type: object
-                                capabilities:
-                                  properties:
-                                    add:
-                                      items:
-                                        type: string
-                                      type: array
-                                    drop:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                privileged:
-                                  type: boolean
-                                procMount:
-                                  type: string
-                                readOnlyRootFilesystem:
-                                  type: boolean
-                                runAsGroup:
-                                  format: int64
-                                  type: integer
-                                runAsNonRoot:
-                                  type: boolean
-                                runAsUser:
-                                  format: int64
-                                  type: integer
-                                seLinuxOptions:
-                                  properties:
-                                    level:
-                                      type: string
-                                    role:
-                                      type: string
-                                    type:
-                                      type: string
-                                    user:
-                                      type: string
-                                  type: object
-                                seccompProfile:
-                                  properties:
-                                    localhostProfile:
-                                      type: string
-                                    type:
-                                      type: string
-                                  required:
-                                  - type
-                                  type: object
-                                windowsOptions:
-                                  properties:
-                                    gmsaCredentialSpec:
-                                      type: string
-                                    gmsaCredentialSpecName:
-                                      type: string
-                                    hostProcess:
-                                      type: boolean
-                                    runAsUserName:
-                                      type: string
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             startupProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             stdin:
                               type: boolean
                             stdinOnce:
@@ -2141,37 +721,13 @@ spec:
                               type: boolean
                             volumeDevices:
                               items:
-                                properties:
-                                  devicePath:
-                                    type: string
-                                  name:
-                                    type: string
-                                required:
-                                - devicePath
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             volumeMounts:
                               items:
-                                properties:
-                                  mountPath:
-                                    type: string
-                                  mountPropagation:
-                                    type: string
-                                  name:
-                                    type: string
-                                  readOnly:
-                                    type: boolean
-                                  recursiveReadOnly:
-                                    type: string
-                                  subPath:
-                                    type: string
-                                  subPathExpr:
-                                    type: string
-                                required:
-                                - mountPath
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             workingDir:
                               type: string
@@ -2199,32 +755,12 @@ spec:
                         maxItems: 64
                         type: array
                       topologySpreadConstraints:
-                        description: Replaces the default, which spreads the brokers of a group over zones.
+                        description: Replaces the default constraint, which zoneSpread describes.
                         items:
                           properties:
                             labelSelector:
-                              properties:
-                                matchExpressions:
-                                  items:
-                                    properties:
-                                      key:
-                                        type: string
-                                      operator:
-                                        type: string
-                                      values:
-                                        items:
-                                          type: string
-                                        type: array
-                                    required:
-                                    - key
-                                    - operator
-                                    type: object
-                                  type: array
-                                matchLabels:
-                                  additionalProperties:
-                                    type: string
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             matchLabelKeys:
                               items:
                                 type: string
@@ -2307,18 +843,8 @@ spec:
                                   type: integer
                                 items:
                                   items:
-                                    properties:
-                                      key:
-                                        type: string
-                                      mode:
-                                        format: int32
-                                        type: integer
-                                      path:
-                                        type: string
-                                    required:
-                                    - key
-                                    - path
                                     type: object
+                                    x-kubernetes-preserve-unknown-fields: true
                                   type: array
                                 name:
                                   type: string
@@ -2337,12 +863,8 @@ spec:
                                 fsType:
                                   type: string
                                 nodePublishSecretRef:
-                                  properties:
-                                    name:
-                                      type: string
-                                  required:
-                                  - name
                                   type: object
+                                  x-kubernetes-preserve-unknown-fields: true
                                 readOnly:
                                   type: boolean
                                 volumeAttributes:
@@ -2389,158 +911,8 @@ spec:
                                   type: integer
                                 sources:
                                   items:
-                                    properties:
-                                      clusterTrustBundle:
-                                        properties:
-                                          labelSelector:
-                                            properties:
-                                              matchExpressions:
-                                                items:
-                                                  properties:
-                                                    key:
-                                                      type: string
-                                                    operator:
-                                                      type: string
-                                                    values:
-                                                      items:
-                                                        type: string
-                                                      type: array
-                                                  required:
-                                                  - key
-                                                  - operator
-                                                  type: object
-                                                type: array
-                                              matchLabels:
-                                                additionalProperties:
-                                                  type: string
-                                                type: object
-                                            type: object
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                          path:
-                                            type: string
-                                          signerName:
-                                            type: string
-                                        required:
-                                        - path
-                                        type: object
-                                      configMap:
-                                        properties:
-                                          items:
-                                            items:
-                                              properties:
-                                                key:
-                                                  type: string
-                                                mode:
-                                                  format: int32
-                                                  type: integer
-                                                path:
-                                                  type: string
-                                              required:
-                                              - key
-                                              - path
-                                              type: object
-                                            type: array
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - name
-                                        type: object
-                                      downwardAPI:
-                                        properties:
-                                          items:
-                                            items:
-                                              properties:
-                                                fieldRef:
-                                                  properties:
-                                                    apiVersion:
-                                                      type: string
-                                                    fieldPath:
-                                                      type: string
-                                                  required:
-                                                  - fieldPath
-                                                  type: object
-                                                mode:
-                                                  format: int32
-                                                  type: integer
-                                                path:
-                                                  type: string
-                                                resourceFieldRef:
-                                                  properties:
-                                                    containerName:
-                                                      type: string
-                                                    divisor:
-                                                      x-kubernetes-preserve-unknown-fields: true
-                                                    resource:
-                                                      type: string
-                                                  required:
-                                                  - resource
-                                                  type: object
-                                              required:
-                                              - path
-                                              type: object
-                                            type: array
-                                        type: object
-                                      podCertificate:
-                                        properties:
-                                          certificateChainPath:
-                                            type: string
-                                          credentialBundlePath:
-                                            type: string
-                                          keyPath:
-                                            type: string
-                                          keyType:
-                                            type: string
-                                          maxExpirationSeconds:
-                                            format: int32
-                                            type: integer
-                                          signerName:
-                                            type: string
-                                        required:
-                                        - keyType
-                                        - signerName
-                                        type: object
-                                      secret:
-                                        properties:
-                                          items:
-                                            items:
-                                              properties:
-                                                key:
-                                                  type: string
-                                                mode:
-                                                  format: int32
-                                                  type: integer
-                                                path:
-                                                  type: string
-                                              required:
-                                              - key
-                                              - path
-                                              type: object
-                                            type: array
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - name
-                                        type: object
-                                      serviceAccountToken:
-                                        properties:
-                                          audience:
-                                            type: string
-                                          expirationSeconds:
-                                            format: int64
-                                            type: integer
-                                          path:
-                                            type: string
-                                        required:
-                                        - path
-                                        type: object
                                     type: object
+                                    x-kubernetes-preserve-unknown-fields: true
                                   type: array
                               type: object
                             secret:
@@ -2554,18 +926,8 @@ spec:
                                   type: integer
                                 items:
                                   items:
-                                    properties:
-                                      key:
-                                        type: string
-                                      mode:
-                                        format: int32
-                                        type: integer
-                                      path:
-                                        type: string
-                                    required:
-                                    - key
-                                    - path
                                     type: object
+                                    x-kubernetes-preserve-unknown-fields: true
                                   type: array
                                 optional:
                                   type: boolean
@@ -2583,10 +945,22 @@ spec:
                             rule: "!(self.name in ['data', 'config'])"
                         maxItems: 16
                         type: array
+                      zoneSpread:
+                        default: Preferred
+                        description: |-
+                          How the brokers of a group, and the name servers, are spread over zones. Preferred (the
+                          default): as far as nodes have room. Required: evenly, and over at least two; a pod without
+                          such a place waits. A change restarts the pods one by one.
+                        enum:
+                        - Preferred
+                        - Required
+                        type: string
                     type: object
                     x-kubernetes-validations:
                     - message: "affinity replaces antiAffinity: set only one of them"
                       rule: "!has(self.affinity) || !has(self.antiAffinity) || self.antiAffinity == 'Preferred'"
+                    - message: "topologySpreadConstraints replaces zoneSpread: set only one of them"
+                      rule: "!has(self.topologySpreadConstraints) || !has(self.zoneSpread) || self.zoneSpread == 'Preferred'"
                   rebalanceTopics:
                     description: |-
                       Ordered topics that also use broker groups that were added later. Other ordered topics stay
@@ -2608,18 +982,14 @@ spec:
                     minimum: 1.0
                     type: integer
                   resources:
-                    description: Resource requests and limits of a broker.
+                    description: |-
+                      Resource requests and limits of a broker. Default: requests of 100m and 128Mi, and a memory
+                      limit of 1Gi, or four times config.memoryBudgetBytes if that is more.
                     properties:
                       claims:
                         items:
-                          properties:
-                            name:
-                              type: string
-                            request:
-                              type: string
-                          required:
-                          - name
                           type: object
+                          x-kubernetes-preserve-unknown-fields: true
                         type: array
                       limits:
                         additionalProperties:
@@ -2630,51 +1000,6 @@ spec:
                           x-kubernetes-preserve-unknown-fields: true
                         type: object
                     type: object
-                  restore:
-                    description: The backup with which a new cluster begins. Existing data is never replaced.
-                    properties:
-                      at:
-                        description: |-
-                          Restore the state of this time, for example 2026-01-31T12:00:00Z. Default: the newest
-                          backup.
-                        maxLength: 35
-                        pattern: >-
-                          ^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}(\.[0-9]{1,9})?(Z|[+-][0-9]{2}:[0-9]{2})$
-                        type: string
-                      backup:
-                        description: Restore the backup that was made for the RocketBackup with this name.
-                        maxLength: 253
-                        minLength: 1
-                        pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
-                        type: string
-                      cluster:
-                        description: "The name of the old cluster. Default: the name of this one."
-                        maxLength: 41
-                        minLength: 1
-                        pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
-                        type: string
-                      from:
-                        description: "Where the backups are: `broker.backup.to` of the old cluster."
-                        maxLength: 512
-                        pattern: ^s3://[a-zA-Z0-9._-]+(/[a-zA-Z0-9._-]+)*$
-                        type: string
-                      namespace:
-                        description: "The namespace of the old cluster. Default: the namespace of this one."
-                        maxLength: 63
-                        minLength: 1
-                        pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
-                        type: string
-                      secretName:
-                        description: "A Secret as in `backup.secretName`. Default: the role of the pods' service account."
-                        maxLength: 253
-                        minLength: 1
-                        type: string
-                    required:
-                    - from
-                    type: object
-                    x-kubernetes-validations:
-                    - message: set only one of `at` and `backup`
-                      rule: "!(has(self.at) && has(self.backup))"
                   scaleIn:
                     default: {}
                     description: How broker groups are removed when their number becomes smaller.
@@ -2764,10 +1089,6 @@ spec:
                   rule: >-
                     has(self.names) == has(oldSelf.names) && (!has(self.names) || self.names ==
                     oldSelf.names)
-                - message: "spec.broker.migration is for a new cluster, because existing data is never replaced: create another RocketCluster"
-                  rule: "!has(self.migration) || has(oldSelf.migration)"
-                - message: "spec.broker.restore is for a new cluster, because existing data is never replaced: create another RocketCluster"
-                  rule: "!has(self.restore) || has(oldSelf.restore)"
               clusterName:
                 description: |-
                   The name of the cluster in RocketMQ (brokerClusterName). Default: metadata.name. Cannot be
@@ -2815,13 +1136,20 @@ spec:
                         maxLength: 253
                         minLength: 1
                         type: string
-                      tlsSecretName:
+                      tlsSecretRef:
                         description: Secret with the certificate, for https.
-                        maxLength: 253
-                        minLength: 1
-                        pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
-                        type: string
+                        properties:
+                          name:
+                            description: The name of a Secret in the namespace of this object.
+                            maxLength: 253
+                            minLength: 1
+                            pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
                     type: object
+                    x-kubernetes-map-type: atomic
                     x-kubernetes-validations:
                     - fieldPath: .host
                       message: >-
@@ -2837,394 +1165,21 @@ spec:
                   pod:
                     default:
                       antiAffinity: Preferred
+                      zoneSpread: Preferred
                     description: Settings of the pod.
                     properties:
                       affinity:
                         description: Replaces the default affinity, which antiAffinity describes.
                         properties:
                           nodeAffinity:
-                            properties:
-                              preferredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    preference:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchFields:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                      type: object
-                                    weight:
-                                      format: int32
-                                      type: integer
-                                  required:
-                                  - preference
-                                  - weight
-                                  type: object
-                                type: array
-                              requiredDuringSchedulingIgnoredDuringExecution:
-                                properties:
-                                  nodeSelectorTerms:
-                                    items:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchFields:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                      type: object
-                                    type: array
-                                required:
-                                - nodeSelectorTerms
-                                type: object
                             type: object
+                            x-kubernetes-preserve-unknown-fields: true
                           podAffinity:
-                            properties:
-                              preferredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    podAffinityTerm:
-                                      properties:
-                                        labelSelector:
-                                          properties:
-                                            matchExpressions:
-                                              items:
-                                                properties:
-                                                  key:
-                                                    type: string
-                                                  operator:
-                                                    type: string
-                                                  values:
-                                                    items:
-                                                      type: string
-                                                    type: array
-                                                required:
-                                                - key
-                                                - operator
-                                                type: object
-                                              type: array
-                                            matchLabels:
-                                              additionalProperties:
-                                                type: string
-                                              type: object
-                                          type: object
-                                        matchLabelKeys:
-                                          items:
-                                            type: string
-                                          type: array
-                                        mismatchLabelKeys:
-                                          items:
-                                            type: string
-                                          type: array
-                                        namespaceSelector:
-                                          properties:
-                                            matchExpressions:
-                                              items:
-                                                properties:
-                                                  key:
-                                                    type: string
-                                                  operator:
-                                                    type: string
-                                                  values:
-                                                    items:
-                                                      type: string
-                                                    type: array
-                                                required:
-                                                - key
-                                                - operator
-                                                type: object
-                                              type: array
-                                            matchLabels:
-                                              additionalProperties:
-                                                type: string
-                                              type: object
-                                          type: object
-                                        namespaces:
-                                          items:
-                                            type: string
-                                          type: array
-                                        topologyKey:
-                                          type: string
-                                      required:
-                                      - topologyKey
-                                      type: object
-                                    weight:
-                                      format: int32
-                                      type: integer
-                                  required:
-                                  - podAffinityTerm
-                                  - weight
-                                  type: object
-                                type: array
-                              requiredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    labelSelector:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchLabels:
-                                          additionalProperties:
-                                            type: string
-                                          type: object
-                                      type: object
-                                    matchLabelKeys:
-                                      items:
-                                        type: string
-                                      type: array
-                                    mismatchLabelKeys:
-                                      items:
-                                        type: string
-                                      type: array
-                                    namespaceSelector:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchLabels:
-                                          additionalProperties:
-                                            type: string
-                                          type: object
-                                      type: object
-                                    namespaces:
-                                      items:
-                                        type: string
-                                      type: array
-                                    topologyKey:
-                                      type: string
-                                  required:
-                                  - topologyKey
-                                  type: object
-                                type: array
                             type: object
+                            x-kubernetes-preserve-unknown-fields: true
                           podAntiAffinity:
-                            properties:
-                              preferredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    podAffinityTerm:
-                                      properties:
-                                        labelSelector:
-                                          properties:
-                                            matchExpressions:
-                                              items:
-                                                properties:
-                                                  key:
-                                                    type: string
-                                                  operator:
-                                                    type: string
-                                                  values:
-                                                    items:
-                                                      type: string
-                                                    type: array
-                                                required:
-                                                - key
-                                                - operator
-                                                type: object
-                                              type: array
-                                            matchLabels:
-                                              additionalProperties:
-                                                type: string
-                                              type: object
-                                          type: object
-                                        matchLabelKeys:
-                                          items:
-                                            type: string
-                                          type: array
-                                        mismatchLabelKeys:
-                                          items:
-                                            type: string
-                                          type: array
-                                        namespaceSelector:
-                                          properties:
-                                            matchExpressions:
-                                              items:
-                                                properties:
-                                                  key:
-                                                    type: string
-                                                  operator:
-                                                    type: string
-                                                  values:
-                                                    items:
-                                                      type: string
-                                                    type: array
-                                                required:
-                                                - key
-                                                - operator
-                                                type: object
-                                              type: array
-                                            matchLabels:
-                                              additionalProperties:
-                                                type: string
-                                              type: object
-                                          type: object
-                                        namespaces:
-                                          items:
-                                            type: string
-                                          type: array
-                                        topologyKey:
-                                          type: string
-                                      required:
-                                      - topologyKey
-                                      type: object
-                                    weight:
-                                      format: int32
-                                      type: integer
-                                  required:
-                                  - podAffinityTerm
-                                  - weight
-                                  type: object
-                                type: array
-                              requiredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    labelSelector:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchLabels:
-                                          additionalProperties:
-                                            type: string
-                                          type: object
-                                      type: object
-                                    matchLabelKeys:
-                                      items:
-                                        type: string
-                                      type: array
-                                    mismatchLabelKeys:
-                                      items:
-                                        type: string
-                                      type: array
-                                    namespaceSelector:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchLabels:
-                                          additionalProperties:
-                                            type: string
-                                          type: object
-                                      type: object
-                                    namespaces:
-                                      items:
-                                        type: string
-                                      type: array
-                                    topologyKey:
-                                      type: string
-                                  required:
-                                  - topologyKey
-                                  type: object
-                                type: array
                             type: object
+                            x-kubernetes-preserve-unknown-fields: true
                         type: object
                       annotations:
                         additionalProperties:
@@ -3253,67 +1208,8 @@ spec:
                             value:
                               type: string
                             valueFrom:
-                              properties:
-                                configMapKeyRef:
-                                  properties:
-                                    key:
-                                      type: string
-                                    name:
-                                      type: string
-                                    optional:
-                                      type: boolean
-                                  required:
-                                  - key
-                                  - name
-                                  type: object
-                                fieldRef:
-                                  properties:
-                                    apiVersion:
-                                      type: string
-                                    fieldPath:
-                                      type: string
-                                  required:
-                                  - fieldPath
-                                  type: object
-                                fileKeyRef:
-                                  properties:
-                                    key:
-                                      type: string
-                                    optional:
-                                      type: boolean
-                                    path:
-                                      type: string
-                                    volumeName:
-                                      type: string
-                                  required:
-                                  - key
-                                  - path
-                                  - volumeName
-                                  type: object
-                                resourceFieldRef:
-                                  properties:
-                                    containerName:
-                                      type: string
-                                    divisor:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    resource:
-                                      type: string
-                                  required:
-                                  - resource
-                                  type: object
-                                secretKeyRef:
-                                  properties:
-                                    key:
-                                      type: string
-                                    name:
-                                      type: string
-                                    optional:
-                                      type: boolean
-                                  required:
-                                  - key
-                                  - name
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                           required:
                           - name
                           type: object
@@ -3346,579 +1242,55 @@ spec:
                               type: array
                             env:
                               items:
-                                properties:
-                                  name:
-                                    type: string
-                                  value:
-                                    type: string
-                                  valueFrom:
-                                    properties:
-                                      configMapKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - key
-                                        - name
-                                        type: object
-                                      fieldRef:
-                                        properties:
-                                          apiVersion:
-                                            type: string
-                                          fieldPath:
-                                            type: string
-                                        required:
-                                        - fieldPath
-                                        type: object
-                                      fileKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                          path:
-                                            type: string
-                                          volumeName:
-                                            type: string
-                                        required:
-                                        - key
-                                        - path
-                                        - volumeName
-                                        type: object
-                                      resourceFieldRef:
-                                        properties:
-                                          containerName:
-                                            type: string
-                                          divisor:
-                                            x-kubernetes-preserve-unknown-fields: true
-                                          resource:
-                                            type: string
-                                        required:
-                                        - resource
-                                        type: object
-                                      secretKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - key
-                                        - name
-                                        type: object
-                                    type: object
-                                required:
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             envFrom:
                               items:
-                                properties:
-                                  configMapRef:
-                                    properties:
-                                      name:
-                                        type: string
-                                      optional:
-                                        type: boolean
-                                    required:
-                                    - name
-                                    type: object
-                                  prefix:
-                                    type: string
-                                  secretRef:
-                                    properties:
-                                      name:
-                                        type: string
-                                      optional:
-                                        type: boolean
-                                    required:
-                                    - name
-                                    type: object
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             image:
                               type: string
                             imagePullPolicy:
                               type: string
                             lifecycle:
-                              properties:
-                                postStart:
-                                  properties:
-                                    exec:
-                                      properties:
-                                        command:
-                                          items:
-                                            type: string
-                                          type: array
-                                      type: object
-                                    httpGet:
-                                      properties:
-                                        host:
-                                          type: string
-                                        httpHeaders:
-                                          items:
-                                            properties:
-                                              name:
-                                                type: string
-                                              value:
-                                                type: string
-                                            required:
-                                            - name
-                                            - value
-                                            type: object
-                                          type: array
-                                        path:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                        scheme:
-                                          type: string
-                                      required:
-                                      - port
-                                      type: object
-                                    sleep:
-                                      properties:
-                                        seconds:
-                                          format: int64
-                                          type: integer
-                                      required:
-                                      - seconds
-                                      type: object
-                                    tcpSocket:
-                                      properties:
-                                        host:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                      required:
-                                      - port
-                                      type: object
-                                  type: object
-                                preStop:
-                                  properties:
-                                    exec:
-                                      properties:
-                                        command:
-                                          items:
-                                            type: string
-                                          type: array
-                                      type: object
-                                    httpGet:
-                                      properties:
-                                        host:
-                                          type: string
-                                        httpHeaders:
-                                          items:
-                                            properties:
-                                              name:
-                                                type: string
-                                              value:
-                                                type: string
-                                            required:
-                                            - name
-                                            - value
-                                            type: object
-                                          type: array
-                                        path:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                        scheme:
-                                          type: string
-                                      required:
-                                      - port
-                                      type: object
-                                    sleep:
-                                      properties:
-                                        seconds:
-                                          format: int64
-                                          type: integer
-                                      required:
-                                      - seconds
-                                      type: object
-                                    tcpSocket:
-                                      properties:
-                                        host:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                      required:
-                                      - port
-                                      type: object
-                                  type: object
-                                stopSignal:
-                                  type: string
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             livenessProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             name:
                               type: string
                             ports:
                               items:
-                                properties:
-                                  containerPort:
-                                    format: int32
-                                    type: integer
-                                  hostIP:
-                                    type: string
-                                  hostPort:
-                                    format: int32
-                                    type: integer
-                                  name:
-                                    type: string
-                                  protocol:
-                                    type: string
-                                required:
-                                - containerPort
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             readinessProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             resizePolicy:
                               items:
-                                properties:
-                                  resourceName:
-                                    type: string
-                                  restartPolicy:
-                                    type: string
-                                required:
-                                - resourceName
-                                - restartPolicy
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             resources:
-                              properties:
-                                claims:
-                                  items:
-                                    properties:
-                                      name:
-                                        type: string
-                                      request:
-                                        type: string
-                                    required:
-                                    - name
-                                    type: object
-                                  type: array
-                                limits:
-                                  additionalProperties:
-                                    x-kubernetes-preserve-unknown-fields: true
-                                  type: object
-                                requests:
-                                  additionalProperties:
-                                    x-kubernetes-preserve-unknown-fields: true
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             restartPolicy:
                               type: string
                             restartPolicyRules:
                               items:
-                                properties:
-                                  action:
-                                    type: string
-                                  exitCodes:
-                                    properties:
-                                      operator:
-                                        type: string
-                                      values:
-                                        items:
-                                          format: int32
-                                          type: integer
-                                        type: array
-                                    required:
-                                    - operator
-                                    type: object
-                                required:
-                                - action
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             securityContext:
-                              properties:
-                                allowPrivilegeEscalation:
-                                  type: boolean
-                                appArmorProfile:
-                                  properties:
-                                    localhostProfile:
-                                      type: string
-                                    type:
-                                      type: string
-                                  required:
-                                  - type
-                                  type: object
-                                capabilities:
-                                  properties:
-                                    add:
-                                      items:
-                                        type: string
-                                      type: array
-                                    drop:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                privileged:
-                                  type: boolean
-                                procMount:
-                                  type: string
-                                readOnlyRootFilesystem:
-                                  type: boolean
-                                runAsGroup:
-                                  format: int64
-                                  type: integer
-                                runAsNonRoot:
-                                  type: boolean
-                                runAsUser:
-                                  format: int64
-                                  type: integer
-                                seLinuxOptions:
-                                  properties:
-                                    level:
-                                      type: string
-                                    role:
-                                      type: string
-                                    type:
-                                      type: string
-                                    user:
-                                      type: string
-                                  type: object
-                                seccompProfile:
-                                  properties:
-                                    localhostProfile:
-                                      type: string
-                                    type:
-                                      type: string
-                                  required:
-                                  - type
-                                  type: object
-                                windowsOptions:
-                                  properties:
-                                    gmsaCredentialSpec:
-                                      type: string
-                                    gmsaCredentialSpecName:
-                                      type: string
-                                    hostProcess:
-                                      type: boolean
-                                    runAsUserName:
-                                      type: string
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             startupProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             stdin:
                               type: boolean
                             stdinOnce:
@@ -3931,37 +1303,13 @@ spec:
                               type: boolean
                             volumeDevices:
                               items:
-                                properties:
-                                  devicePath:
-                                    type: string
-                                  name:
-                                    type: string
-                                required:
-                                - devicePath
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             volumeMounts:
                               items:
-                                properties:
-                                  mountPath:
-                                    type: string
-                                  mountPropagation:
-                                    type: string
-                                  name:
-                                    type: string
-                                  readOnly:
-                                    type: boolean
-                                  recursiveReadOnly:
-                                    type: string
-                                  subPath:
-                                    type: string
-                                  subPathExpr:
-                                    type: string
-                                required:
-                                - mountPath
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             workingDir:
                               type: string
@@ -4008,579 +1356,55 @@ spec:
                               type: array
                             env:
                               items:
-                                properties:
-                                  name:
-                                    type: string
-                                  value:
-                                    type: string
-                                  valueFrom:
-                                    properties:
-                                      configMapKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - key
-                                        - name
-                                        type: object
-                                      fieldRef:
-                                        properties:
-                                          apiVersion:
-                                            type: string
-                                          fieldPath:
-                                            type: string
-                                        required:
-                                        - fieldPath
-                                        type: object
-                                      fileKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                          path:
-                                            type: string
-                                          volumeName:
-                                            type: string
-                                        required:
-                                        - key
-                                        - path
-                                        - volumeName
-                                        type: object
-                                      resourceFieldRef:
-                                        properties:
-                                          containerName:
-                                            type: string
-                                          divisor:
-                                            x-kubernetes-preserve-unknown-fields: true
-                                          resource:
-                                            type: string
-                                        required:
-                                        - resource
-                                        type: object
-                                      secretKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - key
-                                        - name
-                                        type: object
-                                    type: object
-                                required:
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             envFrom:
                               items:
-                                properties:
-                                  configMapRef:
-                                    properties:
-                                      name:
-                                        type: string
-                                      optional:
-                                        type: boolean
-                                    required:
-                                    - name
-                                    type: object
-                                  prefix:
-                                    type: string
-                                  secretRef:
-                                    properties:
-                                      name:
-                                        type: string
-                                      optional:
-                                        type: boolean
-                                    required:
-                                    - name
-                                    type: object
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             image:
                               type: string
                             imagePullPolicy:
                               type: string
                             lifecycle:
-                              properties:
-                                postStart:
-                                  properties:
-                                    exec:
-                                      properties:
-                                        command:
-                                          items:
-                                            type: string
-                                          type: array
-                                      type: object
-                                    httpGet:
-                                      properties:
-                                        host:
-                                          type: string
-                                        httpHeaders:
-                                          items:
-                                            properties:
-                                              name:
-                                                type: string
-                                              value:
-                                                type: string
-                                            required:
-                                            - name
-                                            - value
-                                            type: object
-                                          type: array
-                                        path:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                        scheme:
-                                          type: string
-                                      required:
-                                      - port
-                                      type: object
-                                    sleep:
-                                      properties:
-                                        seconds:
-                                          format: int64
-                                          type: integer
-                                      required:
-                                      - seconds
-                                      type: object
-                                    tcpSocket:
-                                      properties:
-                                        host:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                      required:
-                                      - port
-                                      type: object
-                                  type: object
-                                preStop:
-                                  properties:
-                                    exec:
-                                      properties:
-                                        command:
-                                          items:
-                                            type: string
-                                          type: array
-                                      type: object
-                                    httpGet:
-                                      properties:
-                                        host:
-                                          type: string
-                                        httpHeaders:
-                                          items:
-                                            properties:
-                                              name:
-                                                type: string
-                                              value:
-                                                type: string
-                                            required:
-                                            - name
-                                            - value
-                                            type: object
-                                          type: array
-                                        path:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                        scheme:
-                                          type: string
-                                      required:
-                                      - port
-                                      type: object
-                                    sleep:
-                                      properties:
-                                        seconds:
-                                          format: int64
-                                          type: integer
-                                      required:
-                                      - seconds
-                                      type: object
-                                    tcpSocket:
-                                      properties:
-                                        host:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                      required:
-                                      - port
-                                      type: object
-                                  type: object
-                                stopSignal:
-                                  type: string
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             livenessProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             name:
                               type: string
                             ports:
                               items:
-                                properties:
-                                  containerPort:
-                                    format: int32
-                                    type: integer
-                                  hostIP:
-                                    type: string
-                                  hostPort:
-                                    format: int32
-                                    type: integer
-                                  name:
-                                    type: string
-                                  protocol:
-                                    type: string
-                                required:
-                                - containerPort
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             readinessProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             resizePolicy:
                               items:
-                                properties:
-                                  resourceName:
-                                    type: string
-                                  restartPolicy:
-                                    type: string
-                                required:
-                                - resourceName
-                                - restartPolicy
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             resources:
-                              properties:
-                                claims:
-                                  items:
-                                    properties:
-                                      name:
-                                        type: string
-                                      request:
-                                        type: string
-                                    required:
-                                    - name
-                                    type: object
-                                  type: array
-                                limits:
-                                  additionalProperties:
-                                    x-kubernetes-preserve-unknown-fields: true
-                                  type: object
-                                requests:
-                                  additionalProperties:
-                                    x-kubernetes-preserve-unknown-fields: true
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             restartPolicy:
                               type: string
                             restartPolicyRules:
                               items:
-                                properties:
-                                  action:
-                                    type: string
-                                  exitCodes:
-                                    properties:
-                                      operator:
-                                        type: string
-                                      values:
-                                        items:
-                                          format: int32
-                                          type: integer
-                                        type: array
-                                    required:
-                                    - operator
-                                    type: object
-                                required:
-                                - action
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             securityContext:
-                              properties:
-                                allowPrivilegeEscalation:
-                                  type: boolean
-                                appArmorProfile:
-                                  properties:
-                                    localhostProfile:
-                                      type: string
-                                    type:
-                                      type: string
-                                  required:
-                                  - type
-                                  type: object
-                                capabilities:
-                                  properties:
-                                    add:
-                                      items:
-                                        type: string
-                                      type: array
-                                    drop:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                privileged:
-                                  type: boolean
-                                procMount:
-                                  type: string
-                                readOnlyRootFilesystem:
-                                  type: boolean
-                                runAsGroup:
-                                  format: int64
-                                  type: integer
-                                runAsNonRoot:
-                                  type: boolean
-                                runAsUser:
-                                  format: int64
-                                  type: integer
-                                seLinuxOptions:
-                                  properties:
-                                    level:
-                                      type: string
-                                    role:
-                                      type: string
-                                    type:
-                                      type: string
-                                    user:
-                                      type: string
-                                  type: object
-                                seccompProfile:
-                                  properties:
-                                    localhostProfile:
-                                      type: string
-                                    type:
-                                      type: string
-                                  required:
-                                  - type
-                                  type: object
-                                windowsOptions:
-                                  properties:
-                                    gmsaCredentialSpec:
-                                      type: string
-                                    gmsaCredentialSpecName:
-                                      type: string
-                                    hostProcess:
-                                      type: boolean
-                                    runAsUserName:
-                                      type: string
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             startupProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             stdin:
                               type: boolean
                             stdinOnce:
@@ -4593,37 +1417,13 @@ spec:
                               type: boolean
                             volumeDevices:
                               items:
-                                properties:
-                                  devicePath:
-                                    type: string
-                                  name:
-                                    type: string
-                                required:
-                                - devicePath
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             volumeMounts:
                               items:
-                                properties:
-                                  mountPath:
-                                    type: string
-                                  mountPropagation:
-                                    type: string
-                                  name:
-                                    type: string
-                                  readOnly:
-                                    type: boolean
-                                  recursiveReadOnly:
-                                    type: string
-                                  subPath:
-                                    type: string
-                                  subPathExpr:
-                                    type: string
-                                required:
-                                - mountPath
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             workingDir:
                               type: string
@@ -4651,32 +1451,12 @@ spec:
                         maxItems: 64
                         type: array
                       topologySpreadConstraints:
-                        description: Replaces the default, which spreads the brokers of a group over zones.
+                        description: Replaces the default constraint, which zoneSpread describes.
                         items:
                           properties:
                             labelSelector:
-                              properties:
-                                matchExpressions:
-                                  items:
-                                    properties:
-                                      key:
-                                        type: string
-                                      operator:
-                                        type: string
-                                      values:
-                                        items:
-                                          type: string
-                                        type: array
-                                    required:
-                                    - key
-                                    - operator
-                                    type: object
-                                  type: array
-                                matchLabels:
-                                  additionalProperties:
-                                    type: string
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             matchLabelKeys:
                               items:
                                 type: string
@@ -4759,18 +1539,8 @@ spec:
                                   type: integer
                                 items:
                                   items:
-                                    properties:
-                                      key:
-                                        type: string
-                                      mode:
-                                        format: int32
-                                        type: integer
-                                      path:
-                                        type: string
-                                    required:
-                                    - key
-                                    - path
                                     type: object
+                                    x-kubernetes-preserve-unknown-fields: true
                                   type: array
                                 name:
                                   type: string
@@ -4789,12 +1559,8 @@ spec:
                                 fsType:
                                   type: string
                                 nodePublishSecretRef:
-                                  properties:
-                                    name:
-                                      type: string
-                                  required:
-                                  - name
                                   type: object
+                                  x-kubernetes-preserve-unknown-fields: true
                                 readOnly:
                                   type: boolean
                                 volumeAttributes:
@@ -4841,158 +1607,8 @@ spec:
                                   type: integer
                                 sources:
                                   items:
-                                    properties:
-                                      clusterTrustBundle:
-                                        properties:
-                                          labelSelector:
-                                            properties:
-                                              matchExpressions:
-                                                items:
-                                                  properties:
-                                                    key:
-                                                      type: string
-                                                    operator:
-                                                      type: string
-                                                    values:
-                                                      items:
-                                                        type: string
-                                                      type: array
-                                                  required:
-                                                  - key
-                                                  - operator
-                                                  type: object
-                                                type: array
-                                              matchLabels:
-                                                additionalProperties:
-                                                  type: string
-                                                type: object
-                                            type: object
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                          path:
-                                            type: string
-                                          signerName:
-                                            type: string
-                                        required:
-                                        - path
-                                        type: object
-                                      configMap:
-                                        properties:
-                                          items:
-                                            items:
-                                              properties:
-                                                key:
-                                                  type: string
-                                                mode:
-                                                  format: int32
-                                                  type: integer
-                                                path:
-                                                  type: string
-                                              required:
-                                              - key
-                                              - path
-                                              type: object
-                                            type: array
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - name
-                                        type: object
-                                      downwardAPI:
-                                        properties:
-                                          items:
-                                            items:
-                                              properties:
-                                                fieldRef:
-                                                  properties:
-                                                    apiVersion:
-                                                      type: string
-                                                    fieldPath:
-                                                      type: string
-                                                  required:
-                                                  - fieldPath
-                                                  type: object
-                                                mode:
-                                                  format: int32
-                                                  type: integer
-                                                path:
-                                                  type: string
-                                                resourceFieldRef:
-                                                  properties:
-                                                    containerName:
-                                                      type: string
-                                                    divisor:
-                                                      x-kubernetes-preserve-unknown-fields: true
-                                                    resource:
-                                                      type: string
-                                                  required:
-                                                  - resource
-                                                  type: object
-                                              required:
-                                              - path
-                                              type: object
-                                            type: array
-                                        type: object
-                                      podCertificate:
-                                        properties:
-                                          certificateChainPath:
-                                            type: string
-                                          credentialBundlePath:
-                                            type: string
-                                          keyPath:
-                                            type: string
-                                          keyType:
-                                            type: string
-                                          maxExpirationSeconds:
-                                            format: int32
-                                            type: integer
-                                          signerName:
-                                            type: string
-                                        required:
-                                        - keyType
-                                        - signerName
-                                        type: object
-                                      secret:
-                                        properties:
-                                          items:
-                                            items:
-                                              properties:
-                                                key:
-                                                  type: string
-                                                mode:
-                                                  format: int32
-                                                  type: integer
-                                                path:
-                                                  type: string
-                                              required:
-                                              - key
-                                              - path
-                                              type: object
-                                            type: array
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - name
-                                        type: object
-                                      serviceAccountToken:
-                                        properties:
-                                          audience:
-                                            type: string
-                                          expirationSeconds:
-                                            format: int64
-                                            type: integer
-                                          path:
-                                            type: string
-                                        required:
-                                        - path
-                                        type: object
                                     type: object
+                                    x-kubernetes-preserve-unknown-fields: true
                                   type: array
                               type: object
                             secret:
@@ -5006,18 +1622,8 @@ spec:
                                   type: integer
                                 items:
                                   items:
-                                    properties:
-                                      key:
-                                        type: string
-                                      mode:
-                                        format: int32
-                                        type: integer
-                                      path:
-                                        type: string
-                                    required:
-                                    - key
-                                    - path
                                     type: object
+                                    x-kubernetes-preserve-unknown-fields: true
                                   type: array
                                 optional:
                                   type: boolean
@@ -5035,10 +1641,22 @@ spec:
                             rule: "!(self.name in ['data', 'config'])"
                         maxItems: 16
                         type: array
+                      zoneSpread:
+                        default: Preferred
+                        description: |-
+                          How the brokers of a group, and the name servers, are spread over zones. Preferred (the
+                          default): as far as nodes have room. Required: evenly, and over at least two; a pod without
+                          such a place waits. A change restarts the pods one by one.
+                        enum:
+                        - Preferred
+                        - Required
+                        type: string
                     type: object
                     x-kubernetes-validations:
                     - message: "affinity replaces antiAffinity: set only one of them"
                       rule: "!has(self.affinity) || !has(self.antiAffinity) || self.antiAffinity == 'Preferred'"
+                    - message: "topologySpreadConstraints replaces zoneSpread: set only one of them"
+                      rule: "!has(self.topologySpreadConstraints) || !has(self.zoneSpread) || self.zoneSpread == 'Preferred'"
                   proxy:
                     description: |-
                       A proxy at which people sign in, for example with OpenID Connect. The console then acts as
@@ -5066,18 +1684,14 @@ spec:
                     - userHeader
                     type: object
                   resources:
-                    description: Resource requests and limits of the console.
+                    description: |-
+                      Resource requests and limits of the console. Default: requests of 10m and 32Mi, and a memory
+                      limit of 256Mi.
                     properties:
                       claims:
                         items:
-                          properties:
-                            name:
-                              type: string
-                            request:
-                              type: string
-                          required:
-                          - name
                           type: object
+                          x-kubernetes-preserve-unknown-fields: true
                         type: array
                       limits:
                         additionalProperties:
@@ -5094,6 +1708,7 @@ spec:
                       what the pages show and change. Default: true if `security.authentication` is enforced.
                     type: boolean
                 type: object
+                x-kubernetes-map-type: atomic
               hibernated:
                 default: false
                 description: |-
@@ -5105,6 +1720,25 @@ spec:
                   The images of name servers, brokers and console. Default: the images that the operator was
                   installed with.
                 properties:
+                  digests:
+                    description: Pins images by their digests. The tag of such an image is only a label.
+                    properties:
+                      broker:
+                        description: "Digest of mqbroker: `sha256:` and 64 hexadecimal digits."
+                        maxLength: 71
+                        pattern: ^sha256:[0-9a-f]{64}$
+                        type: string
+                      nameServer:
+                        description: "Digest of mqnamesrv: `sha256:` and 64 hexadecimal digits."
+                        maxLength: 71
+                        pattern: ^sha256:[0-9a-f]{64}$
+                        type: string
+                      tools:
+                        description: "Digest of rocketctl: `sha256:` and 64 hexadecimal digits."
+                        maxLength: 71
+                        pattern: ^sha256:[0-9a-f]{64}$
+                        type: string
+                    type: object
                   pullPolicy:
                     description: When nodes pull the images.
                     enum:
@@ -5151,6 +1785,7 @@ spec:
                   config: {}
                   pod:
                     antiAffinity: Preferred
+                    zoneSpread: Preferred
                   storage:
                     size: 1Gi
                     whenDeleted: Retain
@@ -5167,407 +1802,40 @@ spec:
                   disruptionBudget:
                     description: The PodDisruptionBudget of the name servers.
                     properties:
-                      enabled:
-                        description: "With false the operator makes none, for example because you have your own. Default: true."
-                        type: boolean
                       maxUnavailable:
                         description: "Pods of one budget that may be missing. With more, a drain can stop all sends. Default: 1."
                         format: int32
                         maximum: 27.0
                         minimum: 1.0
                         type: integer
+                      policy:
+                        description: |-
+                          Managed (the default): the operator makes the budgets. Unmanaged: it makes none, for example
+                          because you have your own.
+                        enum:
+                        - Managed
+                        - Unmanaged
+                        - null
+                        type: string
                     type: object
                   pod:
                     default:
                       antiAffinity: Preferred
+                      zoneSpread: Preferred
                     description: Settings of the pods.
                     properties:
                       affinity:
                         description: Replaces the default affinity, which antiAffinity describes.
                         properties:
                           nodeAffinity:
-                            properties:
-                              preferredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    preference:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchFields:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                      type: object
-                                    weight:
-                                      format: int32
-                                      type: integer
-                                  required:
-                                  - preference
-                                  - weight
-                                  type: object
-                                type: array
-                              requiredDuringSchedulingIgnoredDuringExecution:
-                                properties:
-                                  nodeSelectorTerms:
-                                    items:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchFields:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                      type: object
-                                    type: array
-                                required:
-                                - nodeSelectorTerms
-                                type: object
                             type: object
+                            x-kubernetes-preserve-unknown-fields: true
                           podAffinity:
-                            properties:
-                              preferredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    podAffinityTerm:
-                                      properties:
-                                        labelSelector:
-                                          properties:
-                                            matchExpressions:
-                                              items:
-                                                properties:
-                                                  key:
-                                                    type: string
-                                                  operator:
-                                                    type: string
-                                                  values:
-                                                    items:
-                                                      type: string
-                                                    type: array
-                                                required:
-                                                - key
-                                                - operator
-                                                type: object
-                                              type: array
-                                            matchLabels:
-                                              additionalProperties:
-                                                type: string
-                                              type: object
-                                          type: object
-                                        matchLabelKeys:
-                                          items:
-                                            type: string
-                                          type: array
-                                        mismatchLabelKeys:
-                                          items:
-                                            type: string
-                                          type: array
-                                        namespaceSelector:
-                                          properties:
-                                            matchExpressions:
-                                              items:
-                                                properties:
-                                                  key:
-                                                    type: string
-                                                  operator:
-                                                    type: string
-                                                  values:
-                                                    items:
-                                                      type: string
-                                                    type: array
-                                                required:
-                                                - key
-                                                - operator
-                                                type: object
-                                              type: array
-                                            matchLabels:
-                                              additionalProperties:
-                                                type: string
-                                              type: object
-                                          type: object
-                                        namespaces:
-                                          items:
-                                            type: string
-                                          type: array
-                                        topologyKey:
-                                          type: string
-                                      required:
-                                      - topologyKey
-                                      type: object
-                                    weight:
-                                      format: int32
-                                      type: integer
-                                  required:
-                                  - podAffinityTerm
-                                  - weight
-                                  type: object
-                                type: array
-                              requiredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    labelSelector:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchLabels:
-                                          additionalProperties:
-                                            type: string
-                                          type: object
-                                      type: object
-                                    matchLabelKeys:
-                                      items:
-                                        type: string
-                                      type: array
-                                    mismatchLabelKeys:
-                                      items:
-                                        type: string
-                                      type: array
-                                    namespaceSelector:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchLabels:
-                                          additionalProperties:
-                                            type: string
-                                          type: object
-                                      type: object
-                                    namespaces:
-                                      items:
-                                        type: string
-                                      type: array
-                                    topologyKey:
-                                      type: string
-                                  required:
-                                  - topologyKey
-                                  type: object
-                                type: array
                             type: object
+                            x-kubernetes-preserve-unknown-fields: true
                           podAntiAffinity:
-                            properties:
-                              preferredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    podAffinityTerm:
-                                      properties:
-                                        labelSelector:
-                                          properties:
-                                            matchExpressions:
-                                              items:
-                                                properties:
-                                                  key:
-                                                    type: string
-                                                  operator:
-                                                    type: string
-                                                  values:
-                                                    items:
-                                                      type: string
-                                                    type: array
-                                                required:
-                                                - key
-                                                - operator
-                                                type: object
-                                              type: array
-                                            matchLabels:
-                                              additionalProperties:
-                                                type: string
-                                              type: object
-                                          type: object
-                                        matchLabelKeys:
-                                          items:
-                                            type: string
-                                          type: array
-                                        mismatchLabelKeys:
-                                          items:
-                                            type: string
-                                          type: array
-                                        namespaceSelector:
-                                          properties:
-                                            matchExpressions:
-                                              items:
-                                                properties:
-                                                  key:
-                                                    type: string
-                                                  operator:
-                                                    type: string
-                                                  values:
-                                                    items:
-                                                      type: string
-                                                    type: array
-                                                required:
-                                                - key
-                                                - operator
-                                                type: object
-                                              type: array
-                                            matchLabels:
-                                              additionalProperties:
-                                                type: string
-                                              type: object
-                                          type: object
-                                        namespaces:
-                                          items:
-                                            type: string
-                                          type: array
-                                        topologyKey:
-                                          type: string
-                                      required:
-                                      - topologyKey
-                                      type: object
-                                    weight:
-                                      format: int32
-                                      type: integer
-                                  required:
-                                  - podAffinityTerm
-                                  - weight
-                                  type: object
-                                type: array
-                              requiredDuringSchedulingIgnoredDuringExecution:
-                                items:
-                                  properties:
-                                    labelSelector:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchLabels:
-                                          additionalProperties:
-                                            type: string
-                                          type: object
-                                      type: object
-                                    matchLabelKeys:
-                                      items:
-                                        type: string
-                                      type: array
-                                    mismatchLabelKeys:
-                                      items:
-                                        type: string
-                                      type: array
-                                    namespaceSelector:
-                                      properties:
-                                        matchExpressions:
-                                          items:
-                                            properties:
-                                              key:
-                                                type: string
-                                              operator:
-                                                type: string
-                                              values:
-                                                items:
-                                                  type: string
-                                                type: array
-                                            required:
-                                            - key
-                                            - operator
-                                            type: object
-                                          type: array
-                                        matchLabels:
-                                          additionalProperties:
-                                            type: string
-                                          type: object
-                                      type: object
-                                    namespaces:
-                                      items:
-                                        type: string
-                                      type: array
-                                    topologyKey:
-                                      type: string
-                                  required:
-                                  - topologyKey
-                                  type: object
-                                type: array
                             type: object
+                            x-kubernetes-preserve-unknown-fields: true
                         type: object
                       annotations:
                         additionalProperties:
@@ -5596,67 +1864,8 @@ spec:
                             value:
                               type: string
                             valueFrom:
-                              properties:
-                                configMapKeyRef:
-                                  properties:
-                                    key:
-                                      type: string
-                                    name:
-                                      type: string
-                                    optional:
-                                      type: boolean
-                                  required:
-                                  - key
-                                  - name
-                                  type: object
-                                fieldRef:
-                                  properties:
-                                    apiVersion:
-                                      type: string
-                                    fieldPath:
-                                      type: string
-                                  required:
-                                  - fieldPath
-                                  type: object
-                                fileKeyRef:
-                                  properties:
-                                    key:
-                                      type: string
-                                    optional:
-                                      type: boolean
-                                    path:
-                                      type: string
-                                    volumeName:
-                                      type: string
-                                  required:
-                                  - key
-                                  - path
-                                  - volumeName
-                                  type: object
-                                resourceFieldRef:
-                                  properties:
-                                    containerName:
-                                      type: string
-                                    divisor:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    resource:
-                                      type: string
-                                  required:
-                                  - resource
-                                  type: object
-                                secretKeyRef:
-                                  properties:
-                                    key:
-                                      type: string
-                                    name:
-                                      type: string
-                                    optional:
-                                      type: boolean
-                                  required:
-                                  - key
-                                  - name
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                           required:
                           - name
                           type: object
@@ -5689,579 +1898,55 @@ spec:
                               type: array
                             env:
                               items:
-                                properties:
-                                  name:
-                                    type: string
-                                  value:
-                                    type: string
-                                  valueFrom:
-                                    properties:
-                                      configMapKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - key
-                                        - name
-                                        type: object
-                                      fieldRef:
-                                        properties:
-                                          apiVersion:
-                                            type: string
-                                          fieldPath:
-                                            type: string
-                                        required:
-                                        - fieldPath
-                                        type: object
-                                      fileKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                          path:
-                                            type: string
-                                          volumeName:
-                                            type: string
-                                        required:
-                                        - key
-                                        - path
-                                        - volumeName
-                                        type: object
-                                      resourceFieldRef:
-                                        properties:
-                                          containerName:
-                                            type: string
-                                          divisor:
-                                            x-kubernetes-preserve-unknown-fields: true
-                                          resource:
-                                            type: string
-                                        required:
-                                        - resource
-                                        type: object
-                                      secretKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - key
-                                        - name
-                                        type: object
-                                    type: object
-                                required:
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             envFrom:
                               items:
-                                properties:
-                                  configMapRef:
-                                    properties:
-                                      name:
-                                        type: string
-                                      optional:
-                                        type: boolean
-                                    required:
-                                    - name
-                                    type: object
-                                  prefix:
-                                    type: string
-                                  secretRef:
-                                    properties:
-                                      name:
-                                        type: string
-                                      optional:
-                                        type: boolean
-                                    required:
-                                    - name
-                                    type: object
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             image:
                               type: string
                             imagePullPolicy:
                               type: string
                             lifecycle:
-                              properties:
-                                postStart:
-                                  properties:
-                                    exec:
-                                      properties:
-                                        command:
-                                          items:
-                                            type: string
-                                          type: array
-                                      type: object
-                                    httpGet:
-                                      properties:
-                                        host:
-                                          type: string
-                                        httpHeaders:
-                                          items:
-                                            properties:
-                                              name:
-                                                type: string
-                                              value:
-                                                type: string
-                                            required:
-                                            - name
-                                            - value
-                                            type: object
-                                          type: array
-                                        path:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                        scheme:
-                                          type: string
-                                      required:
-                                      - port
-                                      type: object
-                                    sleep:
-                                      properties:
-                                        seconds:
-                                          format: int64
-                                          type: integer
-                                      required:
-                                      - seconds
-                                      type: object
-                                    tcpSocket:
-                                      properties:
-                                        host:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                      required:
-                                      - port
-                                      type: object
-                                  type: object
-                                preStop:
-                                  properties:
-                                    exec:
-                                      properties:
-                                        command:
-                                          items:
-                                            type: string
-                                          type: array
-                                      type: object
-                                    httpGet:
-                                      properties:
-                                        host:
-                                          type: string
-                                        httpHeaders:
-                                          items:
-                                            properties:
-                                              name:
-                                                type: string
-                                              value:
-                                                type: string
-                                            required:
-                                            - name
-                                            - value
-                                            type: object
-                                          type: array
-                                        path:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                        scheme:
-                                          type: string
-                                      required:
-                                      - port
-                                      type: object
-                                    sleep:
-                                      properties:
-                                        seconds:
-                                          format: int64
-                                          type: integer
-                                      required:
-                                      - seconds
-                                      type: object
-                                    tcpSocket:
-                                      properties:
-                                        host:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                      required:
-                                      - port
-                                      type: object
-                                  type: object
-                                stopSignal:
-                                  type: string
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             livenessProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             name:
                               type: string
                             ports:
                               items:
-                                properties:
-                                  containerPort:
-                                    format: int32
-                                    type: integer
-                                  hostIP:
-                                    type: string
-                                  hostPort:
-                                    format: int32
-                                    type: integer
-                                  name:
-                                    type: string
-                                  protocol:
-                                    type: string
-                                required:
-                                - containerPort
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             readinessProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             resizePolicy:
                               items:
-                                properties:
-                                  resourceName:
-                                    type: string
-                                  restartPolicy:
-                                    type: string
-                                required:
-                                - resourceName
-                                - restartPolicy
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             resources:
-                              properties:
-                                claims:
-                                  items:
-                                    properties:
-                                      name:
-                                        type: string
-                                      request:
-                                        type: string
-                                    required:
-                                    - name
-                                    type: object
-                                  type: array
-                                limits:
-                                  additionalProperties:
-                                    x-kubernetes-preserve-unknown-fields: true
-                                  type: object
-                                requests:
-                                  additionalProperties:
-                                    x-kubernetes-preserve-unknown-fields: true
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             restartPolicy:
                               type: string
                             restartPolicyRules:
                               items:
-                                properties:
-                                  action:
-                                    type: string
-                                  exitCodes:
-                                    properties:
-                                      operator:
-                                        type: string
-                                      values:
-                                        items:
-                                          format: int32
-                                          type: integer
-                                        type: array
-                                    required:
-                                    - operator
-                                    type: object
-                                required:
-                                - action
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             securityContext:
-                              properties:
-                                allowPrivilegeEscalation:
-                                  type: boolean
-                                appArmorProfile:
-                                  properties:
-                                    localhostProfile:
-                                      type: string
-                                    type:
-                                      type: string
-                                  required:
-                                  - type
-                                  type: object
-                                capabilities:
-                                  properties:
-                                    add:
-                                      items:
-                                        type: string
-                                      type: array
-                                    drop:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                privileged:
-                                  type: boolean
-                                procMount:
-                                  type: string
-                                readOnlyRootFilesystem:
-                                  type: boolean
-                                runAsGroup:
-                                  format: int64
-                                  type: integer
-                                runAsNonRoot:
-                                  type: boolean
-                                runAsUser:
-                                  format: int64
-                                  type: integer
-                                seLinuxOptions:
-                                  properties:
-                                    level:
-                                      type: string
-                                    role:
-                                      type: string
-                                    type:
-                                      type: string
-                                    user:
-                                      type: string
-                                  type: object
-                                seccompProfile:
-                                  properties:
-                                    localhostProfile:
-                                      type: string
-                                    type:
-                                      type: string
-                                  required:
-                                  - type
-                                  type: object
-                                windowsOptions:
-                                  properties:
-                                    gmsaCredentialSpec:
-                                      type: string
-                                    gmsaCredentialSpecName:
-                                      type: string
-                                    hostProcess:
-                                      type: boolean
-                                    runAsUserName:
-                                      type: string
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             startupProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             stdin:
                               type: boolean
                             stdinOnce:
@@ -6274,37 +1959,13 @@ spec:
                               type: boolean
                             volumeDevices:
                               items:
-                                properties:
-                                  devicePath:
-                                    type: string
-                                  name:
-                                    type: string
-                                required:
-                                - devicePath
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             volumeMounts:
                               items:
-                                properties:
-                                  mountPath:
-                                    type: string
-                                  mountPropagation:
-                                    type: string
-                                  name:
-                                    type: string
-                                  readOnly:
-                                    type: boolean
-                                  recursiveReadOnly:
-                                    type: string
-                                  subPath:
-                                    type: string
-                                  subPathExpr:
-                                    type: string
-                                required:
-                                - mountPath
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             workingDir:
                               type: string
@@ -6351,579 +2012,55 @@ spec:
                               type: array
                             env:
                               items:
-                                properties:
-                                  name:
-                                    type: string
-                                  value:
-                                    type: string
-                                  valueFrom:
-                                    properties:
-                                      configMapKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - key
-                                        - name
-                                        type: object
-                                      fieldRef:
-                                        properties:
-                                          apiVersion:
-                                            type: string
-                                          fieldPath:
-                                            type: string
-                                        required:
-                                        - fieldPath
-                                        type: object
-                                      fileKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                          path:
-                                            type: string
-                                          volumeName:
-                                            type: string
-                                        required:
-                                        - key
-                                        - path
-                                        - volumeName
-                                        type: object
-                                      resourceFieldRef:
-                                        properties:
-                                          containerName:
-                                            type: string
-                                          divisor:
-                                            x-kubernetes-preserve-unknown-fields: true
-                                          resource:
-                                            type: string
-                                        required:
-                                        - resource
-                                        type: object
-                                      secretKeyRef:
-                                        properties:
-                                          key:
-                                            type: string
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - key
-                                        - name
-                                        type: object
-                                    type: object
-                                required:
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             envFrom:
                               items:
-                                properties:
-                                  configMapRef:
-                                    properties:
-                                      name:
-                                        type: string
-                                      optional:
-                                        type: boolean
-                                    required:
-                                    - name
-                                    type: object
-                                  prefix:
-                                    type: string
-                                  secretRef:
-                                    properties:
-                                      name:
-                                        type: string
-                                      optional:
-                                        type: boolean
-                                    required:
-                                    - name
-                                    type: object
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             image:
                               type: string
                             imagePullPolicy:
                               type: string
                             lifecycle:
-                              properties:
-                                postStart:
-                                  properties:
-                                    exec:
-                                      properties:
-                                        command:
-                                          items:
-                                            type: string
-                                          type: array
-                                      type: object
-                                    httpGet:
-                                      properties:
-                                        host:
-                                          type: string
-                                        httpHeaders:
-                                          items:
-                                            properties:
-                                              name:
-                                                type: string
-                                              value:
-                                                type: string
-                                            required:
-                                            - name
-                                            - value
-                                            type: object
-                                          type: array
-                                        path:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                        scheme:
-                                          type: string
-                                      required:
-                                      - port
-                                      type: object
-                                    sleep:
-                                      properties:
-                                        seconds:
-                                          format: int64
-                                          type: integer
-                                      required:
-                                      - seconds
-                                      type: object
-                                    tcpSocket:
-                                      properties:
-                                        host:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                      required:
-                                      - port
-                                      type: object
-                                  type: object
-                                preStop:
-                                  properties:
-                                    exec:
-                                      properties:
-                                        command:
-                                          items:
-                                            type: string
-                                          type: array
-                                      type: object
-                                    httpGet:
-                                      properties:
-                                        host:
-                                          type: string
-                                        httpHeaders:
-                                          items:
-                                            properties:
-                                              name:
-                                                type: string
-                                              value:
-                                                type: string
-                                            required:
-                                            - name
-                                            - value
-                                            type: object
-                                          type: array
-                                        path:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                        scheme:
-                                          type: string
-                                      required:
-                                      - port
-                                      type: object
-                                    sleep:
-                                      properties:
-                                        seconds:
-                                          format: int64
-                                          type: integer
-                                      required:
-                                      - seconds
-                                      type: object
-                                    tcpSocket:
-                                      properties:
-                                        host:
-                                          type: string
-                                        port:
-                                          x-kubernetes-preserve-unknown-fields: true
-                                      required:
-                                      - port
-                                      type: object
-                                  type: object
-                                stopSignal:
-                                  type: string
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             livenessProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             name:
                               type: string
                             ports:
                               items:
-                                properties:
-                                  containerPort:
-                                    format: int32
-                                    type: integer
-                                  hostIP:
-                                    type: string
-                                  hostPort:
-                                    format: int32
-                                    type: integer
-                                  name:
-                                    type: string
-                                  protocol:
-                                    type: string
-                                required:
-                                - containerPort
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             readinessProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             resizePolicy:
                               items:
-                                properties:
-                                  resourceName:
-                                    type: string
-                                  restartPolicy:
-                                    type: string
-                                required:
-                                - resourceName
-                                - restartPolicy
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             resources:
-                              properties:
-                                claims:
-                                  items:
-                                    properties:
-                                      name:
-                                        type: string
-                                      request:
-                                        type: string
-                                    required:
-                                    - name
-                                    type: object
-                                  type: array
-                                limits:
-                                  additionalProperties:
-                                    x-kubernetes-preserve-unknown-fields: true
-                                  type: object
-                                requests:
-                                  additionalProperties:
-                                    x-kubernetes-preserve-unknown-fields: true
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             restartPolicy:
                               type: string
                             restartPolicyRules:
                               items:
-                                properties:
-                                  action:
-                                    type: string
-                                  exitCodes:
-                                    properties:
-                                      operator:
-                                        type: string
-                                      values:
-                                        items:
-                                          format: int32
-                                          type: integer
-                                        type: array
-                                    required:
-                                    - operator
-                                    type: object
-                                required:
-                                - action
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             securityContext:
-                              properties:
-                                allowPrivilegeEscalation:
-                                  type: boolean
-                                appArmorProfile:
-                                  properties:
-                                    localhostProfile:
-                                      type: string
-                                    type:
-                                      type: string
-                                  required:
-                                  - type
-                                  type: object
-                                capabilities:
-                                  properties:
-                                    add:
-                                      items:
-                                        type: string
-                                      type: array
-                                    drop:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                privileged:
-                                  type: boolean
-                                procMount:
-                                  type: string
-                                readOnlyRootFilesystem:
-                                  type: boolean
-                                runAsGroup:
-                                  format: int64
-                                  type: integer
-                                runAsNonRoot:
-                                  type: boolean
-                                runAsUser:
-                                  format: int64
-                                  type: integer
-                                seLinuxOptions:
-                                  properties:
-                                    level:
-                                      type: string
-                                    role:
-                                      type: string
-                                    type:
-                                      type: string
-                                    user:
-                                      type: string
-                                  type: object
-                                seccompProfile:
-                                  properties:
-                                    localhostProfile:
-                                      type: string
-                                    type:
-                                      type: string
-                                  required:
-                                  - type
-                                  type: object
-                                windowsOptions:
-                                  properties:
-                                    gmsaCredentialSpec:
-                                      type: string
-                                    gmsaCredentialSpecName:
-                                      type: string
-                                    hostProcess:
-                                      type: boolean
-                                    runAsUserName:
-                                      type: string
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             startupProbe:
-                              properties:
-                                exec:
-                                  properties:
-                                    command:
-                                      items:
-                                        type: string
-                                      type: array
-                                  type: object
-                                failureThreshold:
-                                  format: int32
-                                  type: integer
-                                grpc:
-                                  properties:
-                                    port:
-                                      format: int32
-                                      type: integer
-                                    service:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                httpGet:
-                                  properties:
-                                    host:
-                                      type: string
-                                    httpHeaders:
-                                      items:
-                                        properties:
-                                          name:
-                                            type: string
-                                          value:
-                                            type: string
-                                        required:
-                                        - name
-                                        - value
-                                        type: object
-                                      type: array
-                                    path:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                    scheme:
-                                      type: string
-                                  required:
-                                  - port
-                                  type: object
-                                initialDelaySeconds:
-                                  format: int32
-                                  type: integer
-                                periodSeconds:
-                                  format: int32
-                                  type: integer
-                                successThreshold:
-                                  format: int32
-                                  type: integer
-                                tcpSocket:
-                                  properties:
-                                    host:
-                                      type: string
-                                    port:
-                                      x-kubernetes-preserve-unknown-fields: true
-                                  required:
-                                  - port
-                                  type: object
-                                terminationGracePeriodSeconds:
-                                  format: int64
-                                  type: integer
-                                timeoutSeconds:
-                                  format: int32
-                                  type: integer
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             stdin:
                               type: boolean
                             stdinOnce:
@@ -6936,37 +2073,13 @@ spec:
                               type: boolean
                             volumeDevices:
                               items:
-                                properties:
-                                  devicePath:
-                                    type: string
-                                  name:
-                                    type: string
-                                required:
-                                - devicePath
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             volumeMounts:
                               items:
-                                properties:
-                                  mountPath:
-                                    type: string
-                                  mountPropagation:
-                                    type: string
-                                  name:
-                                    type: string
-                                  readOnly:
-                                    type: boolean
-                                  recursiveReadOnly:
-                                    type: string
-                                  subPath:
-                                    type: string
-                                  subPathExpr:
-                                    type: string
-                                required:
-                                - mountPath
-                                - name
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             workingDir:
                               type: string
@@ -6994,32 +2107,12 @@ spec:
                         maxItems: 64
                         type: array
                       topologySpreadConstraints:
-                        description: Replaces the default, which spreads the brokers of a group over zones.
+                        description: Replaces the default constraint, which zoneSpread describes.
                         items:
                           properties:
                             labelSelector:
-                              properties:
-                                matchExpressions:
-                                  items:
-                                    properties:
-                                      key:
-                                        type: string
-                                      operator:
-                                        type: string
-                                      values:
-                                        items:
-                                          type: string
-                                        type: array
-                                    required:
-                                    - key
-                                    - operator
-                                    type: object
-                                  type: array
-                                matchLabels:
-                                  additionalProperties:
-                                    type: string
-                                  type: object
                               type: object
+                              x-kubernetes-preserve-unknown-fields: true
                             matchLabelKeys:
                               items:
                                 type: string
@@ -7102,18 +2195,8 @@ spec:
                                   type: integer
                                 items:
                                   items:
-                                    properties:
-                                      key:
-                                        type: string
-                                      mode:
-                                        format: int32
-                                        type: integer
-                                      path:
-                                        type: string
-                                    required:
-                                    - key
-                                    - path
                                     type: object
+                                    x-kubernetes-preserve-unknown-fields: true
                                   type: array
                                 name:
                                   type: string
@@ -7132,12 +2215,8 @@ spec:
                                 fsType:
                                   type: string
                                 nodePublishSecretRef:
-                                  properties:
-                                    name:
-                                      type: string
-                                  required:
-                                  - name
                                   type: object
+                                  x-kubernetes-preserve-unknown-fields: true
                                 readOnly:
                                   type: boolean
                                 volumeAttributes:
@@ -7184,158 +2263,8 @@ spec:
                                   type: integer
                                 sources:
                                   items:
-                                    properties:
-                                      clusterTrustBundle:
-                                        properties:
-                                          labelSelector:
-                                            properties:
-                                              matchExpressions:
-                                                items:
-                                                  properties:
-                                                    key:
-                                                      type: string
-                                                    operator:
-                                                      type: string
-                                                    values:
-                                                      items:
-                                                        type: string
-                                                      type: array
-                                                  required:
-                                                  - key
-                                                  - operator
-                                                  type: object
-                                                type: array
-                                              matchLabels:
-                                                additionalProperties:
-                                                  type: string
-                                                type: object
-                                            type: object
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                          path:
-                                            type: string
-                                          signerName:
-                                            type: string
-                                        required:
-                                        - path
-                                        type: object
-                                      configMap:
-                                        properties:
-                                          items:
-                                            items:
-                                              properties:
-                                                key:
-                                                  type: string
-                                                mode:
-                                                  format: int32
-                                                  type: integer
-                                                path:
-                                                  type: string
-                                              required:
-                                              - key
-                                              - path
-                                              type: object
-                                            type: array
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - name
-                                        type: object
-                                      downwardAPI:
-                                        properties:
-                                          items:
-                                            items:
-                                              properties:
-                                                fieldRef:
-                                                  properties:
-                                                    apiVersion:
-                                                      type: string
-                                                    fieldPath:
-                                                      type: string
-                                                  required:
-                                                  - fieldPath
-                                                  type: object
-                                                mode:
-                                                  format: int32
-                                                  type: integer
-                                                path:
-                                                  type: string
-                                                resourceFieldRef:
-                                                  properties:
-                                                    containerName:
-                                                      type: string
-                                                    divisor:
-                                                      x-kubernetes-preserve-unknown-fields: true
-                                                    resource:
-                                                      type: string
-                                                  required:
-                                                  - resource
-                                                  type: object
-                                              required:
-                                              - path
-                                              type: object
-                                            type: array
-                                        type: object
-                                      podCertificate:
-                                        properties:
-                                          certificateChainPath:
-                                            type: string
-                                          credentialBundlePath:
-                                            type: string
-                                          keyPath:
-                                            type: string
-                                          keyType:
-                                            type: string
-                                          maxExpirationSeconds:
-                                            format: int32
-                                            type: integer
-                                          signerName:
-                                            type: string
-                                        required:
-                                        - keyType
-                                        - signerName
-                                        type: object
-                                      secret:
-                                        properties:
-                                          items:
-                                            items:
-                                              properties:
-                                                key:
-                                                  type: string
-                                                mode:
-                                                  format: int32
-                                                  type: integer
-                                                path:
-                                                  type: string
-                                              required:
-                                              - key
-                                              - path
-                                              type: object
-                                            type: array
-                                          name:
-                                            type: string
-                                          optional:
-                                            type: boolean
-                                        required:
-                                        - name
-                                        type: object
-                                      serviceAccountToken:
-                                        properties:
-                                          audience:
-                                            type: string
-                                          expirationSeconds:
-                                            format: int64
-                                            type: integer
-                                          path:
-                                            type: string
-                                        required:
-                                        - path
-                                        type: object
                                     type: object
+                                    x-kubernetes-preserve-unknown-fields: true
                                   type: array
                               type: object
                             secret:
@@ -7349,18 +2278,8 @@ spec:
                                   type: integer
                                 items:
                                   items:
-                                    properties:
-                                      key:
-                                        type: string
-                                      mode:
-                                        format: int32
-                                        type: integer
-                                      path:
-                                        type: string
-                                    required:
-                                    - key
-                                    - path
                                     type: object
+                                    x-kubernetes-preserve-unknown-fields: true
                                   type: array
                                 optional:
                                   type: boolean
@@ -7378,10 +2297,22 @@ spec:
                             rule: "!(self.name in ['data', 'config'])"
                         maxItems: 16
                         type: array
+                      zoneSpread:
+                        default: Preferred
+                        description: |-
+                          How the brokers of a group, and the name servers, are spread over zones. Preferred (the
+                          default): as far as nodes have room. Required: evenly, and over at least two; a pod without
+                          such a place waits. A change restarts the pods one by one.
+                        enum:
+                        - Preferred
+                        - Required
+                        type: string
                     type: object
                     x-kubernetes-validations:
                     - message: "affinity replaces antiAffinity: set only one of them"
                       rule: "!has(self.affinity) || !has(self.antiAffinity) || self.antiAffinity == 'Preferred'"
+                    - message: "topologySpreadConstraints replaces zoneSpread: set only one of them"
+                      rule: "!has(self.topologySpreadConstraints) || !has(self.zoneSpread) || self.zoneSpread == 'Preferred'"
                   replicas:
                     description: |-
                       Number of name servers. Default: 1 in single-master, 3 with broker.failover, else 2. Brokers
@@ -7391,18 +2322,14 @@ spec:
                     minimum: 1.0
                     type: integer
                   resources:
-                    description: Resource requests and limits of a name server.
+                    description: |-
+                      Resource requests and limits of a name server. Default: requests of 50m and 32Mi, and a
+                      memory limit of 512Mi.
                     properties:
                       claims:
                         items:
-                          properties:
-                            name:
-                              type: string
-                            request:
-                              type: string
-                          required:
-                          - name
                           type: object
+                          x-kubernetes-preserve-unknown-fields: true
                         type: array
                       limits:
                         additionalProperties:
@@ -7458,71 +2385,23 @@ spec:
                         (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
                 type: object
               networkPolicy:
-                default:
-                  enabled: false
-                description: A NetworkPolicy for the pods.
+                description: |-
+                  A NetworkPolicy that admits only clients, the other pods of the cluster, the operator, and
+                  readers of metrics; `networkPolicy: {}` is enough. Default: none.
                 properties:
                   clients:
                     description: "Who may connect as a client, as in a NetworkPolicy. Default: everybody."
                     items:
                       properties:
                         ipBlock:
-                          properties:
-                            cidr:
-                              type: string
-                            except:
-                              items:
-                                type: string
-                              type: array
-                          required:
-                          - cidr
                           type: object
+                          x-kubernetes-preserve-unknown-fields: true
                         namespaceSelector:
-                          properties:
-                            matchExpressions:
-                              items:
-                                properties:
-                                  key:
-                                    type: string
-                                  operator:
-                                    type: string
-                                  values:
-                                    items:
-                                      type: string
-                                    type: array
-                                required:
-                                - key
-                                - operator
-                                type: object
-                              type: array
-                            matchLabels:
-                              additionalProperties:
-                                type: string
-                              type: object
                           type: object
+                          x-kubernetes-preserve-unknown-fields: true
                         podSelector:
-                          properties:
-                            matchExpressions:
-                              items:
-                                properties:
-                                  key:
-                                    type: string
-                                  operator:
-                                    type: string
-                                  values:
-                                    items:
-                                      type: string
-                                    type: array
-                                required:
-                                - key
-                                - operator
-                                type: object
-                              type: array
-                            matchLabels:
-                              additionalProperties:
-                                type: string
-                              type: object
                           type: object
+                          x-kubernetes-preserve-unknown-fields: true
                       type: object
                     maxItems: 32
                     type: array
@@ -7531,62 +2410,14 @@ spec:
                     items:
                       properties:
                         ipBlock:
-                          properties:
-                            cidr:
-                              type: string
-                            except:
-                              items:
-                                type: string
-                              type: array
-                          required:
-                          - cidr
                           type: object
+                          x-kubernetes-preserve-unknown-fields: true
                         namespaceSelector:
-                          properties:
-                            matchExpressions:
-                              items:
-                                properties:
-                                  key:
-                                    type: string
-                                  operator:
-                                    type: string
-                                  values:
-                                    items:
-                                      type: string
-                                    type: array
-                                required:
-                                - key
-                                - operator
-                                type: object
-                              type: array
-                            matchLabels:
-                              additionalProperties:
-                                type: string
-                              type: object
                           type: object
+                          x-kubernetes-preserve-unknown-fields: true
                         podSelector:
-                          properties:
-                            matchExpressions:
-                              items:
-                                properties:
-                                  key:
-                                    type: string
-                                  operator:
-                                    type: string
-                                  values:
-                                    items:
-                                      type: string
-                                    type: array
-                                required:
-                                - key
-                                - operator
-                                type: object
-                              type: array
-                            matchLabels:
-                              additionalProperties:
-                                type: string
-                              type: object
                           type: object
+                          x-kubernetes-preserve-unknown-fields: true
                       type: object
                     maxItems: 32
                     type: array
@@ -7604,153 +2435,37 @@ spec:
                           properties:
                             ports:
                               items:
-                                properties:
-                                  endPort:
-                                    format: int32
-                                    type: integer
-                                  port:
-                                    x-kubernetes-preserve-unknown-fields: true
-                                  protocol:
-                                    type: string
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                             to:
                               items:
-                                properties:
-                                  ipBlock:
-                                    properties:
-                                      cidr:
-                                        type: string
-                                      except:
-                                        items:
-                                          type: string
-                                        type: array
-                                    required:
-                                    - cidr
-                                    type: object
-                                  namespaceSelector:
-                                    properties:
-                                      matchExpressions:
-                                        items:
-                                          properties:
-                                            key:
-                                              type: string
-                                            operator:
-                                              type: string
-                                            values:
-                                              items:
-                                                type: string
-                                              type: array
-                                          required:
-                                          - key
-                                          - operator
-                                          type: object
-                                        type: array
-                                      matchLabels:
-                                        additionalProperties:
-                                          type: string
-                                        type: object
-                                    type: object
-                                  podSelector:
-                                    properties:
-                                      matchExpressions:
-                                        items:
-                                          properties:
-                                            key:
-                                              type: string
-                                            operator:
-                                              type: string
-                                            values:
-                                              items:
-                                                type: string
-                                              type: array
-                                          required:
-                                          - key
-                                          - operator
-                                          type: object
-                                        type: array
-                                      matchLabels:
-                                        additionalProperties:
-                                          type: string
-                                        type: object
-                                    type: object
                                 type: object
+                                x-kubernetes-preserve-unknown-fields: true
                               type: array
                           type: object
                         maxItems: 32
                         type: array
                     type: object
-                  enabled:
-                    default: false
-                    description: >-
-                      Admits clients, the other pods of the cluster, the operator, and readers of
-                      metrics.
-                    type: boolean
+                    x-kubernetes-map-type: atomic
                   metricsClients:
                     description: "Who may connect to the ports for metrics and to the backup sidecars. Default: everybody."
                     items:
                       properties:
                         ipBlock:
-                          properties:
-                            cidr:
-                              type: string
-                            except:
-                              items:
-                                type: string
-                              type: array
-                          required:
-                          - cidr
                           type: object
+                          x-kubernetes-preserve-unknown-fields: true
                         namespaceSelector:
-                          properties:
-                            matchExpressions:
-                              items:
-                                properties:
-                                  key:
-                                    type: string
-                                  operator:
-                                    type: string
-                                  values:
-                                    items:
-                                      type: string
-                                    type: array
-                                required:
-                                - key
-                                - operator
-                                type: object
-                              type: array
-                            matchLabels:
-                              additionalProperties:
-                                type: string
-                              type: object
                           type: object
+                          x-kubernetes-preserve-unknown-fields: true
                         podSelector:
-                          properties:
-                            matchExpressions:
-                              items:
-                                properties:
-                                  key:
-                                    type: string
-                                  operator:
-                                    type: string
-                                  values:
-                                    items:
-                                      type: string
-                                    type: array
-                                required:
-                                - key
-                                - operator
-                                type: object
-                              type: array
-                            matchLabels:
-                              additionalProperties:
-                                type: string
-                              type: object
                           type: object
+                          x-kubernetes-preserve-unknown-fields: true
                       type: object
                     maxItems: 32
                     type: array
                 type: object
+                x-kubernetes-map-type: atomic
               paused:
                 default: false
                 description: While this is true, the operator changes nothing.
@@ -7763,14 +2478,6 @@ spec:
                       Users and permissions; `authentication: {}` is enough. The Secret NAME-rocketmq-admin has
                       the first user, who may do everything. Default: everybody may do everything.
                     properties:
-                      brokersPassword:
-                        default: 1
-                        description: |-
-                          With another number, the brokers get a new password for their requests to each other.
-                          Clients notice nothing. Take one that you have not used yet.
-                        format: int32
-                        minimum: 1.0
-                        type: integer
                       mode:
                         default: Enforcing
                         description: |-
@@ -7781,37 +2488,57 @@ spec:
                         - Enforcing
                         type: string
                     type: object
+                    x-kubernetes-map-type: atomic
+                  brokersPasswordRenewal:
+                    description: |-
+                      With `authentication`: the renewal of the password for the brokers' requests to each other.
+                      The pods restart one by one, and clients notice nothing.
+                    properties:
+                      generation:
+                        default: 1
+                        description: >-
+                          A higher number than before begins a renewal. An earlier one returns to its
+                          password.
+                        format: int32
+                        maximum: 1000.0
+                        minimum: 1.0
+                        type: integer
+                    type: object
+                  caRenewal:
+                    description: |-
+                      With `tls`: the renewal of the operator's own authority. It also begins by itself, a year
+                      before the authority expires. No pod restarts.
+                    properties:
+                      generation:
+                        default: 1
+                        description: A higher number than before begins a renewal.
+                        format: int32
+                        maximum: 1000.0
+                        minimum: 1.0
+                        type: integer
+                      overlap:
+                        description: |-
+                          The time that clients get to take over what is new; at most 90d. 0s revokes the old
+                          credential. Default: 7d for a password; 30d for each of the two waits of an authority.
+                        maxLength: 8
+                        pattern: ^(0|[1-9][0-9]*)[smhd]$
+                        type: string
+                    type: object
+                    x-kubernetes-validations:
+                    - fieldPath: .overlap
+                      message: must be from 0s to 90d
+                      rule: "!has(self.overlap) || [int(self.overlap.substring(0, size(self.overlap) - 1)) * {'s': 1, 'm': 60, 'h': 3600, 'd': 86400}[self.overlap.substring(size(self.overlap) - 1)]].all(s, s >= 0 && s <= 7776000)"
                   tls:
                     description: |-
                       TLS for clients and between the servers; `tls: {}` is enough. Default: servers also accept
                       TLS, with certificates that nobody can check.
                     properties:
-                      caRenewal:
-                        description: |-
-                          The renewal of the operator's own authority. It also begins by itself, a year before the
-                          authority expires. No pod restarts.
-                        properties:
-                          generation:
-                            default: 1
-                            description: A higher number than before begins a renewal.
-                            format: int32
-                            maximum: 1000.0
-                            minimum: 1.0
-                            type: integer
-                          overlapSeconds:
-                            description: |-
-                              The time that clients get to take over what is new. 0 revokes the old credential. Default:
-                              7 days for a password; 30 days for each of the two waits of an authority.
-                            format: int32
-                            maximum: 7776000.0
-                            minimum: 0.0
-                            type: integer
-                        type: object
                       mode:
-                        default: Permissive
+                        default: Enforcing
                         description: |-
-                          Permissive (the default): clients may connect with and without TLS. Enforcing: only with
-                          TLS. The servers check each other's certificates in both.
+                          Enforcing (the default): servers refuse clients without TLS. Permissive: they accept both,
+                          for a cluster whose clients do not all use TLS yet. The servers check each other's
+                          certificates in both modes.
                         enum:
                         - Permissive
                         - Enforcing
@@ -7822,15 +2549,22 @@ spec:
                           Whether clients also need a certificate of the same authority. This takes effect with mode
                           Enforcing.
                         type: boolean
-                      secretName:
+                      secretRef:
                         description: |-
                           A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. Default: the operator
                           makes certificates with an authority of its own, in the Secret NAME-rocketmq-tls.
-                        maxLength: 253
-                        minLength: 1
-                        pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
-                        type: string
+                        properties:
+                          name:
+                            description: The name of a Secret in the namespace of this object.
+                            maxLength: 253
+                            minLength: 1
+                            pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
                     type: object
+                    x-kubernetes-map-type: atomic
                 type: object
               updates:
                 default:
@@ -7861,12 +2595,11 @@ spec:
                             type: string
                           maxItems: 7
                           type: array
-                        hours:
-                          description: Its length in hours.
-                          format: int32
-                          maximum: 24.0
-                          minimum: 1.0
-                          type: integer
+                        duration:
+                          description: Its length, from 1h to 24h.
+                          maxLength: 8
+                          pattern: ^(0|[1-9][0-9]*)[smhd]$
+                          type: string
                         start:
                           description: Time of day at which it begins, such as 02:30.
                           maxLength: 5
@@ -7878,9 +2611,13 @@ spec:
                           minLength: 1
                           type: string
                       required:
-                      - hours
+                      - duration
                       - start
                       type: object
+                      x-kubernetes-validations:
+                      - fieldPath: .duration
+                        message: must be from 1h to 24h
+                        rule: "!has(self.duration) || [int(self.duration.substring(0, size(self.duration) - 1)) * {'s': 1, 'm': 60, 'h': 3600, 'd': 86400}[self.duration.substring(size(self.duration) - 1)]].all(s, s >= 3600 && s <= 86400)"
                     maxItems: 16
                     type: array
                   policy:
@@ -7929,6 +2666,10 @@ spec:
               rule: "!has(self.broker) || !has(self.broker.failover) || (has(self.nameServer) && has(self.nameServer.replicas) ? self.nameServer.replicas : 3) in [3, 5]"
             - message: "nameServer.replicas cannot be changed while the name servers elect the masters: remove spec.broker.failover first, and add it again afterwards"
               rule: "!has(self.broker) || !has(self.broker.failover) || !has(oldSelf.broker) || !has(oldSelf.broker.failover) || (has(self.nameServer) && has(self.nameServer.replicas) ? self.nameServer.replicas : 3) == (has(oldSelf.nameServer) && has(oldSelf.nameServer.replicas) ? oldSelf.nameServer.replicas : 3)"
+            - message: "spec.bootstrap.restore is for a new cluster, because existing data is never replaced: create another RocketCluster"
+              rule: "!has(self.bootstrap) || !has(self.bootstrap.restore) || (has(oldSelf.bootstrap) && has(oldSelf.bootstrap.restore))"
+            - message: "spec.bootstrap.migration is for a new cluster, because existing data is never replaced: create another RocketCluster"
+              rule: "!has(self.bootstrap) || !has(self.bootstrap.migration) || (has(oldSelf.bootstrap) && has(oldSelf.bootstrap.migration))"
           status:
             default:
               observedGeneration: -1

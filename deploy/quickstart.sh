@@ -170,7 +170,7 @@ cluster_field() { kube get "rocketcluster/$cluster" --output "jsonpath={$1}"; }
 rocketctl() {
   local pod phase tls_secret pull_secrets deadline=$((SECONDS + timeout))
   [ -z "$(cluster_field .spec.security.tls)" ] || set -- "$@" --tls-dir /tls
-  tls_secret=$(cluster_field .spec.security.tls.secretName)
+  tls_secret=$(cluster_field .spec.security.tls.secretRef.name)
   pull_secrets=$(kube get pod "$cluster-namesrv-0" --output 'jsonpath={.spec.imagePullSecrets}')
   pod=$(kube create --filename - --output name <<POD
 apiVersion: v1

@@ -18,7 +18,7 @@ spec:
       to: s3://your-bucket/rocketmq
       every: 30s
       keep: 7d
-      secretName: backup-s3
+      secretRef: {name: backup-s3}
       restoreWhenEmpty: true              # the same file brings the messages back after a disaster
       drill: {every: 1d}
 ---

@@ -11,13 +11,12 @@ spec:
     authentication: {}
     tls: {}
   networkPolicy:
-    enabled: true
     clients:
     - podSelector: {}         # the pods of this namespace
     - namespaceSelector: {matchLabels: {rocketmq-client: "true"}}
   updates:
     maintenanceWindows:
-    - {days: [Sat, Sun], start: "02:00", hours: 4, timeZone: UTC}
+    - {days: [Sat, Sun], start: "02:00", duration: 4h, timeZone: UTC}
   console: {}
   nameServer:
     replicas: 3
@@ -37,4 +36,4 @@ spec:
     backup:
       to: s3://your-bucket/rocketmq
       keep: 7d
-      secretName: backup-s3
+      secretRef: {name: backup-s3}

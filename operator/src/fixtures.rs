@@ -783,6 +783,10 @@ impl FakeKubeState {
                 self.list(plural, query)
             };
         };
+        assert!(
+            !plural.starts_with("rocket") || body["spec"].is_null(),
+            "the operator writes the spec of {plural}/{name}"
+        );
         let key = key(plural, name);
         let is_dry = !body["dryRun"].is_null() || !body["deleteOptions"]["dryRun"].is_null();
         if *method != Method::GET && !is_dry {

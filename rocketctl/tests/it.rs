@@ -610,7 +610,7 @@ fn users_and_certificates_come_from_the_same_file() {
     // A file without the Secret that it names is refused before a server restarts.
     let pids = || f.pods().iter().map(pid).collect::<Vec<_>>();
     let before = pids();
-    let other = spec.replace("mode: Enforcing", "secretName: my-cert");
+    let other = spec.replace("mode: Enforcing", "secretRef: {name: my-cert}");
     let other = f.file_with(&other, BILLING);
     let refused = f.fails(1, &["up", "-d", "-f", other.to_str().unwrap()]);
     assert!(refused.contains("names the Secret my-cert"), "{refused}");

@@ -109,7 +109,7 @@ async fn begin_with_backups(
     new: &str,
     earlier: &str,
 ) -> Result<()> {
-    let to = json!({"to": "s3://backups/e2e", "secretName": "s3"});
+    let to = json!({"to": "s3://backups/e2e", "secretRef": {"name": "s3"}});
     let mut old = cluster(
         "old",
         old,
@@ -160,9 +160,14 @@ async fn begin_with_backups(
         "the sidecars did not stop in time"
     );
 
-    let from = |backup: Value| json!({"groups": 1, "restore": {"from": "s3://backups/e2e", "cluster": "old", "backup": backup, "secretName": "s3"}});
-    let new = cluster("new", new, from(Value::Null));
-    let earlier = cluster("earlier", earlier, from(json!("before")));
+    let restored = |name: &str, mode: &str, backup: Option<&str>| {
+        let restore = json!({"from": "s3://backups/e2e", "cluster": "old", "backup": backup, "secretRef": {"name": "s3"}});
+        let mut restored = cluster(name, mode, json!({"groups": 1}));
+        restored["spec"]["bootstrap"] = json!({"restore": restore});
+        restored
+    };
+    let new = restored("new", new, None);
+    let earlier = restored("earlier", earlier, Some("before"));
     space.apply(&list(&[new, earlier])).await?;
     for (name, expected) in [("new", "c d e"), ("earlier", "b c")] {
         space.wait_ready(name).await?;

@@ -22,7 +22,7 @@ use crate::topics::{check_ready, list, object};
 /// no pod restarts. Afterwards only the new credentials work.
 pub(crate) async fn credentials_are_renewed_under_load(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "single-master", json!({}));
-    demo["spec"]["security"] = json!({"authentication": {}, "tls": {"mode": "Enforcing"}});
+    demo["spec"]["security"] = json!({"authentication": {}, "tls": {}});
     let topic = object("RocketTopic", "orders", json!({"cluster": "demo"}));
     space.apply(&list(&[demo, topic])).await?;
     let clients = space.clients(None).await?;
@@ -49,8 +49,8 @@ pub(crate) async fn credentials_are_renewed_under_load(space: TestNamespace) -> 
     for secret in [&old, &renewed] {
         ensure!(sign_in(&space, secret, secret).await?, "a user is refused");
     }
-    let renewal = json!({"generation": 2, "overlapSeconds": 0});
-    let patch = json!({"spec": {"security": {"tls": {"caRenewal": renewal}}}});
+    let renewal = json!({"generation": 2, "overlap": "0s"});
+    let patch = json!({"spec": {"security": {"caRenewal": renewal}}});
     space.patch("demo", &patch).await?;
     wait_until("the old CA to be dropped", async || {
         let trusted = &read(&space, "demo-rocketmq-tls").await?[CA_CERTIFICATE];

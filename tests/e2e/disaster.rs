@@ -31,14 +31,14 @@ pub(crate) async fn the_same_file_restores_a_lost_namespace(space: TestNamespace
 async fn lose_and_restore(space: &TestNamespace, outside: &TestNamespace) -> Result<()> {
     let store = s3(outside);
     outside.apply(&store).await?;
-    let backup = json!({"to": "s3://backups/e2e", "secretName": "s3", "every": "2s", "restoreWhenEmpty": true, "drill": {}});
+    let backup = json!({"to": "s3://backups/e2e", "secretRef": {"name": "s3"}, "every": "2s", "restoreWhenEmpty": true, "drill": {}});
     let mut demo = cluster(
         "demo",
         "2m-2s-async",
         json!({"groups": GROUPS, "backup": backup}),
     );
     demo["spec"]["nameServer"]["replicas"] = json!(1);
-    demo["spec"]["security"] = json!({"authentication": {}, "tls": {}});
+    demo["spec"]["security"] = json!({"authentication": {}, "tls": {"mode": "Permissive"}});
     let file = list(&[
         store["items"][2].clone(),
         demo,

@@ -22,6 +22,7 @@ mod resilience;
 mod scaling;
 mod scenarios;
 mod security;
+mod spec;
 mod stats;
 mod topics;
 

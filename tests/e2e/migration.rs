@@ -100,20 +100,16 @@ pub(crate) async fn a_cluster_takes_over_from_apache_masters(space: TestNamespac
 
     let names = MASTERS.map(|(name, _)| name);
     // The client asks for routes every second.
-    let migration = json!({"nameServers": [old], "drainSeconds": 3});
-    space
-        .apply(&cluster(
-            "demo",
-            "multi-master",
-            json!({"groups": 2, "names": names, "migration": migration}),
-        ))
-        .await?;
+    let migration = json!({"nameServers": [old], "drainPeriod": "3s"});
+    let mut demo = cluster("demo", "multi-master", json!({"groups": 2, "names": names}));
+    demo["spec"]["bootstrap"] = json!({"migration": migration});
+    space.apply(&demo).await?;
     wait_for_step(&space, MigrationStep::InSync).await?;
     let before = traffic.phase().await?;
     space
         .patch(
             "demo",
-            &json!({"spec": {"broker": {"migration": {"takeOver": names}}}}),
+            &json!({"spec": {"bootstrap": {"migration": {"takeOver": names}}}}),
         )
         .await?;
     wait_for_step(&space, MigrationStep::TakenOver).await?;

@@ -50,6 +50,10 @@ use crate::resilience::{
 };
 use crate::scaling::a_group_comes_and_goes_while_messages_flow;
 use crate::security::users_sign_in_and_others_are_refused;
+use crate::spec::{
+    an_unknown_field_changes_nothing, features_survive_losing_their_fields,
+    the_smallest_file_fits_a_quota,
+};
 use crate::topics::{objects_are_deleted_without_an_operator, topics_and_groups_are_objects};
 
 /// The address for applications in the same namespace.
@@ -115,6 +119,9 @@ scenarios! {
     manifests_are_strictly_valid;
     bad_clusters_are_refused;
     empty_fields_scale_and_quota;
+    the_smallest_file_fits_a_quota;
+    features_survive_losing_their_fields;
+    an_unknown_field_changes_nothing;
     a_broker_is_fenced_and_a_cluster_hibernates;
     a_copy_is_made_anew_on_request;
     an_orphaned_cluster_is_adopted;
@@ -300,7 +307,7 @@ async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
 }
 
 /// Uses `examples/single-master.yaml` like a user. It also has empty fields, as templates print
-/// them, an autoscaler that reads the default number of groups, and a quota that prevents all pods.
+/// them, `kubectl scale` without a number in the spec, and a quota that prevents all pods.
 async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
     block_pod_creation(&space).await?;
     let scale = async |name: &str| -> Result<Value> {
@@ -335,9 +342,10 @@ async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
     for (mode, groups) in modes {
         let name = format!("m-{mode}");
         wait_until(&format!("the groups of {mode}"), async || {
-            let read = scale(&name).await?;
-            ensure!(read["spec"]["replicas"] == groups, "{read}");
-            ensure!(read["status"]["replicas"] == groups, "{read}");
+            let read: RocketCluster = space.get(&name).await?;
+            ensure!(read.spec.broker.groups.is_none(), "the spec was written");
+            let there = read.status.and_then(|status| status.groups);
+            ensure!(there == Some(groups), "{there:?} groups");
             Ok(())
         })
         .await?;
@@ -355,6 +363,10 @@ async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
     kubectl.args(["-n", &space.name, "apply", "--server-side", "-f", "-"]);
     run(&mut kubectl, Some(&more.to_string())).await?;
     ensure!(scale("m-multi-master").await?["spec"]["replicas"] == 3);
+    space
+        .kubectl(&["scale", "rocketcluster/m-dledger", "--replicas=2"])
+        .await?;
+    ensure!(scale("m-dledger").await?["spec"]["replicas"] == 2);
     Ok(())
 }
 

@@ -18,7 +18,7 @@ use crate::topics::{check_ready, list, object};
 /// sends and consumes over TLS, and one without a user is refused.
 pub(crate) async fn users_sign_in_and_others_are_refused(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "single-master", json!({}));
-    demo["spec"]["security"] = json!({"authentication": {}, "tls": {}});
+    demo["spec"]["security"] = json!({"authentication": {}, "tls": {"mode": "Permissive"}});
     let topic = |name| object("RocketTopic", name, json!({"cluster": "demo"}));
     let spec = json!({"cluster": "demo", "publish": ["orders"], "consume": ["orders"], "consumerGroups": ["c-*"]});
     let user = object("RocketUser", "shop", spec);
@@ -82,7 +82,7 @@ pub(crate) async fn client_options(space: &TestNamespace) -> Result<[String; 3]>
 
 /// The cluster moves to a Secret with another authority, which arrives after the new spec.
 async fn change_tls_secret(space: &TestNamespace) -> Result<()> {
-    let patch = json!({"spec": {"security": {"tls": {"secretName": "mine"}}}});
+    let patch = json!({"spec": {"security": {"tls": {"secretRef": {"name": "mine"}}}}});
     let demo = validate(
         &space.patch("demo", &patch).await?,
         &OperatorDefaults::default(),

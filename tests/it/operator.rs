@@ -391,7 +391,7 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_know_each_other_by_the_operators_certificates() {
     let object = json!({"apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster", "metadata": {"name": "demo"},
-        "spec": {"mode": "2m-2s-async", "security": {"tls": {}}}});
+        "spec": {"mode": "2m-2s-async", "security": {"tls": {"mode": "Permissive"}}}});
     let object = serde_json::from_value(object).unwrap();
     let cluster = validate(&object, &OperatorDefaults::default()).unwrap();
     let now = std::time::UNIX_EPOCH

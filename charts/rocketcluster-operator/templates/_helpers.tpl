@@ -86,8 +86,8 @@ capabilities: {drop: [ALL]}
   resources: [events]        # to find out why a pod is not created or does not start
   verbs: [list]
 - apiGroups: [rocketcluster.io]
-  resources: [rocketclusters] # patch: to write the default number of groups, which autoscalers read
-  verbs: [get, list, watch, patch]
+  resources: [rocketclusters]
+  verbs: [get, list, watch]
 - apiGroups: [rocketcluster.io]
   resources: [rockettopics, rocketconsumergroups, rocketusers]
   verbs: [get, list, watch]

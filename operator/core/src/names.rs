@@ -129,8 +129,8 @@ pub fn admin_secret(cluster: &str) -> String {
 /// Ends the name of a Secret with the first password of the brokers.
 const INTERNAL: &str = "-rocketmq-internal";
 
-/// Name of the Secret with the user of brokers, console and operator. `number` is `brokersPassword`
-/// of the spec.
+/// Name of the Secret with the user of brokers, console and operator. `number` is the generation
+/// of its password.
 pub fn internal_secret(cluster: &str, number: i32) -> String {
     match number {
         1 => format!("{cluster}{INTERNAL}"),

@@ -40,7 +40,7 @@ fn value<'a>(data: &'a SecretData, key: &str) -> &'a str {
 
 /// Name of the first user, unless the Secret was there before.
 pub const ADMIN: &str = "admin";
-/// Name of the user of brokers, console and operator. `number` is `brokersPassword` of the spec.
+/// Name of the user of brokers, console and operator. `number` is the generation of its password.
 pub fn internal_username(number: i32) -> String {
     const INTERNAL: &str = "rocketcluster";
     match number {

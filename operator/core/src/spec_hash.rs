@@ -8,7 +8,10 @@
 use config::properties::config_hash;
 use serde_json::{Value, json};
 
-use crate::api::{BrokerSpec, ExternalAccessSpec, NameServerSpec, RocketClusterSpec, SecuritySpec};
+use crate::api::{
+    BootstrapSpec, BrokerSpec, ExternalAccessSpec, NameServerSpec, RestoreSpec, RocketClusterSpec,
+    SecuritySpec,
+};
 use crate::keys;
 
 /// The fingerprint for each kind of pod.
@@ -29,6 +32,7 @@ impl SpecHash {
             cluster_name,
             name_server,
             broker,
+            bootstrap,
             image,
             labels,
             access,
@@ -46,21 +50,28 @@ impl SpecHash {
             grpc_bootstrap_port: None,
             ..access
         });
-        // Servers read new certificates while they run.
-        let mut security = security.clone();
-        if let Some(tls) = security.as_mut().and_then(|all| all.tls.as_mut()) {
-            tls.ca_renewal = None;
-        }
-        let tls = security.as_ref().map(
-            |SecuritySpec {
-                 tls,
-                 authentication: _,
-             }| tls,
-        );
+        let BootstrapSpec {
+            restore,
+            // `build::migration` adds it to the fingerprint, with the stage of the group.
+            migration: _,
+        } = bootstrap.clone().unwrap_or_default();
+        let broker = broker_fields(broker, restore.as_ref());
+        let security = security.clone().unwrap_or_default();
+        let SecuritySpec {
+            authentication,
+            tls,
+            brokers_password_renewal: _,
+            // Servers read new certificates while they run.
+            ca_renewal: _,
+        } = &security;
+        let security = json!({
+            "authentication": authentication, "tls": tls,
+            "brokersPassword": security.brokers_password(),
+        });
         Self {
             overrides: fingerprint(&json!({
                 "image": image, "nameServer": name_server_fields(name_server),
-                "broker": broker_fields(broker),
+                "broker": broker,
             })),
             name_server: fingerprint(&json!({
                 "clusterName": cluster_name, "image": image, "labels": labels, "access": access,
@@ -68,7 +79,7 @@ impl SpecHash {
             })),
             broker: fingerprint(&json!({
                 "clusterName": cluster_name, "image": image, "labels": labels, "access": access,
-                "security": security, "mode": mode, "broker": broker_fields(broker),
+                "security": security, "mode": mode, "broker": broker,
             })),
         }
     }
@@ -86,11 +97,10 @@ fn name_server_fields(spec: &NameServerSpec) -> Value {
     json!({"config": config, "resources": resources, "pod": pod})
 }
 
-fn broker_fields(spec: &BrokerSpec) -> Value {
+fn broker_fields(spec: &BrokerSpec, restore: Option<&RestoreSpec>) -> Value {
     let BrokerSpec {
         config,
         backup,
-        restore,
         resources,
         pod,
         groups: _,
@@ -103,8 +113,6 @@ fn broker_fields(spec: &BrokerSpec) -> Value {
         disruption_budget: _,
         name_prefix: _,
         names: _,
-        // `build::migration` adds it to the fingerprint, with the stage of the group.
-        migration: _,
         storage: _,
     } = spec;
     let mut config = config.0.clone();
@@ -120,7 +128,7 @@ fn fingerprint(fields: &Value) -> String {
     let defaults = json!({
         "broker": BrokerSpec::default(),
         "nameServer": NameServerSpec::default(),
-        "security": {"authentication": {"brokersPassword": 1}},
+        "security": {"brokersPassword": 1},
     });
     let mut lines = Vec::new();
     flatten("", fields, &defaults, &mut lines);

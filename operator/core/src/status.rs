@@ -587,6 +587,26 @@ pub fn refused(
     }
 }
 
+/// The reason of the conditions of an object that the operator cannot read.
+pub const NOT_READABLE: &str = "NotReadable";
+
+/// The conditions of an object of any kind that cannot be read: those in `before`, with a false
+/// `Ready` and a true `Stalled`.
+pub fn unreadable_conditions(
+    before: &[Condition],
+    generation: Option<i64>,
+    message: &str,
+    now: &Time,
+) -> Vec<Condition> {
+    let says = [(READY, false), (STALLED, true)].map(|(kind, status)| {
+        let says = ConditionUpdate::new(kind, status, NOT_READABLE, message);
+        condition(says, generation, before, now)
+    });
+    // Deployment tools would go on waiting while `Reconciling` is there.
+    let stays = |old: &&Condition| ![READY, STALLED, RECONCILING].contains(&old.type_.as_str());
+    (says.into_iter().chain(before.iter().filter(stays).cloned())).collect()
+}
+
 /// A step that failed.
 pub struct ReconcileFailure<'a> {
     pub reason: &'a str,

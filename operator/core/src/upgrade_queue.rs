@@ -195,7 +195,7 @@ fn window_starts(window: &MaintenanceWindow, now: Timestamp) -> impl Iterator<It
 }
 
 fn is_open(window: &MaintenanceWindow, now: Timestamp) -> bool {
-    let seconds = i64::from(window.hours) * 3_600;
+    let seconds = window.duration.as_secs();
     window_starts(window, now)
         .any(|start| (0..seconds).contains(&(now.as_second() - start.as_second())))
 }
@@ -223,7 +223,7 @@ mod tests {
     #[test]
     fn a_window_follows_the_clock_of_its_zone_and_may_pass_midnight() {
         let night = window(
-            json!({"days": ["Sat"], "start": "22:00", "hours": 4, "timeZone": "Europe/Berlin"}),
+            json!({"days": ["Sat"], "start": "22:00", "duration": "4h", "timeZone": "Europe/Berlin"}),
         );
         // 2026-12-19 is a Saturday. Berlin is one hour ahead of UTC in winter and two in summer.
         for (time, open) in [
@@ -241,7 +241,7 @@ mod tests {
             next_start(&night, at("2026-12-19T21:00:00Z")),
             Some(at("2026-12-26T21:00:00Z"))
         );
-        let daily = window(json!({"start": "02:30", "hours": 24}));
+        let daily = window(json!({"start": "02:30", "duration": "24h"}));
         assert!(is_open(&daily, at("2026-12-19T02:29:59Z")));
     }
 

@@ -22,10 +22,11 @@ pub use self::migration::{MigrationSettings, MigrationStage};
 pub use self::security::{PasswordRotation, SecuritySettings, ValidatedTlsSpec};
 use crate::api::{
     AntiAffinity, AuthProxySpec, BackupSpec, ClusterMode, ClusterUpdatesSpec, ConfigProperties,
-    ConsoleIngressSpec, ConsoleSpec, DisruptionBudgetSpec, ExternalAccessSpec, MAX_GROUPS,
-    MAX_NAME_LENGTH, MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP, NetworkPolicySpec, PodOverrides,
-    PullPolicy, RestoreSpec, RocketCluster, RocketClusterSpec, ScaleInSpec,
-    SecurityEnforcementMode, StorageSpec,
+    ConsoleIngressSpec, ConsoleSpec, DisruptionBudgetSpec, DurationRange, DurationSpec,
+    ExternalAccessSpec, MAX_GROUPS, MAX_NAME_LENGTH, MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP,
+    MaintenanceWindow, NetworkPolicySpec, PodOverrides, PullPolicy, RenewalSpec, RestoreSpec,
+    RocketCluster, RocketClusterSpec, ScaleInSpec, SecurityEnforcementMode, StorageSpec,
+    ZoneSpread,
 };
 use crate::keys;
 use crate::names::{self, BACKUP, RESTORE, TLS_VOLUMES};
@@ -87,7 +88,7 @@ pub struct ValidatedClusterSpec {
     pub hibernated: bool,
     /// Additional labels of all objects.
     pub labels: BTreeMap<String, String>,
-    pub network_policy: NetworkPolicySpec,
+    pub network_policy: Option<NetworkPolicySpec>,
     pub access: Option<ExternalAccessSpec>,
     pub operator_namespace: String,
     /// What the user asks for the pods, without defaults.
@@ -158,14 +159,15 @@ pub struct ValidatedBrokerSpec {
     pub fenced: BTreeSet<String>,
     pub disruption_budget: DisruptionBudgetSpec,
     pub image: String,
+    /// The image that makes and restores backups.
+    pub tools_image: String,
     pub config: BTreeMap<String, String>,
     /// `shutdownDrainMs`; it determines the grace period of the pods.
     pub shutdown_drain_ms: u32,
     pub storage: StorageSpec,
-    /// The image that makes the backups, and what the user asks for.
-    pub backup: Option<(String, BackupSpec)>,
-    /// The same for the backup with which the brokers begin.
-    pub restore: Option<(String, RestoreSpec)>,
+    pub backup: Option<BackupSpec>,
+    /// The backup with which the brokers begin.
+    pub restore: Option<RestoreSpec>,
     /// They have begun with it, so that no volume may be filled from it any more.
     pub restored: bool,
     pub resources: Option<ResourceRequirements>,
@@ -214,7 +216,7 @@ impl BrokerGroupCloseReason {
 impl ValidatedBrokerSpec {
     /// Whether [`Self::restore`] stands for `backup.restoreWhenEmpty`.
     pub fn restores_when_empty(&self) -> bool {
-        (self.backup.as_ref()).is_some_and(|(_, backup)| backup.restore_when_empty)
+        (self.backup.as_ref()).is_some_and(|backup| backup.restore_when_empty)
     }
 
     /// The number of brokers that a group should have now.
@@ -401,6 +403,12 @@ pub fn validate(
         .unwrap_or_else(|| defaults.repository.clone());
     let repository = repository.trim_end_matches('/');
     let tag = image.tag.unwrap_or_else(|| defaults.tag.clone());
+    let digests = image.digests.unwrap_or_default();
+    let reference = |name: &str, digest: Option<String>| match digest {
+        Some(digest) => format!("{repository}/{name}:{tag}@{digest}"),
+        None => format!("{repository}/{name}:{tag}"),
+    };
+    let tools_image = reference("rocketctl", digests.tools);
     Ok(ValidatedClusterSpec {
         name,
         namespace: cluster
@@ -414,7 +422,7 @@ pub fn validate(
         cluster_name,
         name_server: ValidatedNameServerSpec {
             replicas: name_servers,
-            image: format!("{repository}/mqnamesrv:{tag}"),
+            image: reference("mqnamesrv", digests.name_server),
             config: name_server_config,
             disruption_budget: spec.name_server.disruption_budget.unwrap_or_default(),
             storage: spec.name_server.storage.clone(),
@@ -430,27 +438,20 @@ pub fn validate(
             rebalance_topics: spec.broker.rebalance_topics.iter().cloned().collect(),
             name_prefix: spec.broker.name_prefix.clone(),
             names: spec.broker.names.clone(),
-            migration: (spec.broker.migration.clone()).map(|spec| MigrationSettings {
+            migration: spec.migration().cloned().map(|spec| MigrationSettings {
                 spec,
                 stages: BTreeMap::new(),
             }),
             fenced: spec.broker.fenced.iter().cloned().collect(),
             disruption_budget: spec.broker.disruption_budget.unwrap_or_default(),
-            image: format!("{repository}/mqbroker:{tag}"),
+            image: reference("mqbroker", digests.broker),
+            tools_image: tools_image.clone(),
             config: broker_config,
             shutdown_drain_ms,
             storage: spec.broker.storage.clone(),
-            backup: spec
-                .broker
-                .backup
-                .clone()
-                .map(|backup| (format!("{repository}/rocketctl:{tag}"), backup)),
-            restore: spec
-                .broker
-                .restore
-                .clone()
-                .or_else(|| spec.broker.backup.as_ref()?.own_backups())
-                .map(|restore| (format!("{repository}/rocketctl:{tag}"), restore)),
+            backup: spec.broker.backup.clone(),
+            restore: (spec.restore().cloned())
+                .or_else(|| spec.broker.backup.as_ref()?.own_backups()),
             restored: cluster
                 .status
                 .as_ref()
@@ -459,7 +460,7 @@ pub fn validate(
             pod: with_defaults(&spec.broker.pod, defaults),
         },
         console: spec.console.as_ref().map(|console| ValidatedConsoleSpec {
-            image: format!("{repository}/rocketctl:{tag}"),
+            image: tools_image,
             allow_changes: console.allow_changes,
             sign_in: console
                 .sign_in
@@ -583,7 +584,7 @@ fn check_workloads(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     if let Some(backup) = &spec.broker.backup {
         check_backup(backup, spec, problems);
     }
-    if let Some(restore) = &spec.broker.restore {
+    if let Some(restore) = spec.restore() {
         check_restore(restore, &spec.broker.pod, problems);
     }
     if let Some(console) = &spec.console {
@@ -618,9 +619,8 @@ fn check_access(spec: &RocketClusterSpec, groups: i32, problems: &mut SpecFieldE
 
 /// The address of the object store is in a Secret, so only the user can write its rule.
 fn check_egress(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
-    let policy = &spec.network_policy;
-    let egress = policy.egress.as_ref().filter(|_| policy.enabled);
-    let uses_object_store = spec.broker.backup.is_some() || spec.broker.restore.is_some();
+    let egress = (spec.network_policy.as_ref()).and_then(|policy| policy.egress.as_ref());
+    let uses_object_store = spec.broker.backup.is_some() || spec.restore().is_some();
     if uses_object_store && egress.is_some_and(|egress| egress.additional_rules.is_empty()) {
         problems.add(
             "spec.networkPolicy.egress.additionalRules",
@@ -705,6 +705,12 @@ impl SpecFieldErrors {
     fn range(&mut self, path: &str, value: i32, max: i32) {
         if !(1..=max).contains(&value) {
             self.add(path, format!("must be from 1 to {max}, not {value}"));
+        }
+    }
+
+    fn duration(&mut self, path: &str, value: Option<DurationSpec>, range: DurationRange) {
+        if let Some(value) = value.filter(|value| !range.contains(*value)) {
+            self.add(path, format!("must be {range}, not {value}"));
         }
     }
 
@@ -880,7 +886,7 @@ fn check_container_name(
     problems: &mut SpecFieldErrors,
 ) {
     for (list, _) in additional_containers(pod).filter(|(_, container)| container.name == name) {
-        let sentence = format!("with spec.broker.{field}, the name {name} belongs to the operator");
+        let sentence = format!("with spec.{field}, the name {name} belongs to the operator");
         problems.add(format!("spec.broker.pod.{list}"), sentence);
     }
 }
@@ -900,20 +906,31 @@ fn check_volume_names(
 ) {
     let is_taken = |name: &&str| pod.volumes.iter().any(|volume| volume.name == *name);
     for name in names.into_iter().filter(is_taken) {
-        let sentence = format!("with spec.broker.{field}, the name {name} belongs to the operator");
+        let sentence = format!("with spec.{field}, the name {name} belongs to the operator");
         problems.add("spec.broker.pod.volumes", sentence);
     }
 }
 
 fn check_backup(backup: &BackupSpec, spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
+    for (field, value) in [
+        ("every", Some(backup.every)),
+        ("keep", backup.keep),
+        (
+            "drill.every",
+            backup.drill.as_ref().map(|drill| drill.every),
+        ),
+    ] {
+        let path = format!("spec.broker.backup.{field}");
+        problems.duration(&path, value, DurationRange::POSITIVE);
+    }
     let pod = &spec.broker.pod;
-    check_container_name(BACKUP, "backup", pod, problems);
+    check_container_name(BACKUP, "broker.backup", pod, problems);
     let volumes = [names::BACKUP_SECRET_VOLUME, names::DRILL_VOLUME];
-    check_volume_names(volumes, "backup", pod, problems);
-    match (backup.own_backups(), &spec.broker.restore) {
+    check_volume_names(volumes, "broker.backup", pod, problems);
+    match (backup.own_backups(), spec.restore()) {
         (Some(_), Some(_)) => problems.add(
             "spec.broker.backup.restoreWhenEmpty",
-            "spec.broker.restore names another backup: let the cluster begin with that one, and then replace it by this field",
+            "spec.bootstrap.restore names another backup: let the cluster begin with that one, and then replace it by this field",
         ),
         (Some(own), None) => check_restore(&own, pod, problems),
         (None, _) => {}
@@ -921,10 +938,10 @@ fn check_backup(backup: &BackupSpec, spec: &RocketClusterSpec, problems: &mut Sp
 }
 
 fn check_restore(restore: &RestoreSpec, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
-    check_container_name(RESTORE, "restore", pod, problems);
+    check_container_name(RESTORE, "bootstrap.restore", pod, problems);
     check_volume_names(
         [RESTORE, names::RESTORE_SECRET_VOLUME],
-        "restore",
+        "bootstrap.restore",
         pod,
         problems,
     );
@@ -932,7 +949,7 @@ fn check_restore(restore: &RestoreSpec, pod: &PodOverrides, problems: &mut SpecF
         && at.parse::<Timestamp>().is_err()
     {
         let sentence = format!("there is no time {at}; write it as 2026-01-31T12:00:00Z");
-        problems.add("spec.broker.restore.at", sentence);
+        problems.add("spec.bootstrap.restore.at", sentence);
     }
 }
 
@@ -955,6 +972,12 @@ fn check_security(
     security: &SecuritySettings,
     problems: &mut SpecFieldErrors,
 ) {
+    let overlap = (spec.security.as_ref()).and_then(|security| security.ca_renewal?.overlap);
+    problems.duration(
+        "spec.security.caRenewal.overlap",
+        overlap,
+        RenewalSpec::OVERLAP,
+    );
     let (of_brokers, of_name_servers) = (&spec.broker.config, &spec.name_server.config);
     if security.authentication.is_some() {
         let owner = "spec.security.authentication";
@@ -975,12 +998,12 @@ fn check_security(
         .security
         .as_ref()
         .and_then(|security| security.tls.as_ref());
-    if let Some(secret) = asked.and_then(|tls| tls.secret_name.as_ref())
+    if let Some(secret) = asked.and_then(|tls| Some(&tls.secret_ref.as_ref()?.name))
         && *secret == names::tls_secret(name)
     {
         let sentence =
             format!("{secret} belongs to the operator; choose another name for your Secret");
-        problems.add("spec.security.tls.secretName", sentence);
+        problems.add("spec.security.tls.secretRef", sentence);
     }
     let console = spec.console.as_ref().map(|console| &console.pod);
     for (path, pod) in [
@@ -1002,6 +1025,11 @@ fn check_security(
 fn check_windows(updates: &ClusterUpdatesSpec, problems: &mut SpecFieldErrors) {
     for (at, window) in updates.maintenance_windows.iter().enumerate() {
         let path = format!("spec.updates.maintenanceWindows[{at}]");
+        problems.duration(
+            &format!("{path}.duration"),
+            Some(window.duration),
+            MaintenanceWindow::DURATION,
+        );
         if let Some(zone) = &window.time_zone
             && time_zone(Some(zone)).is_none()
         {
@@ -1017,6 +1045,12 @@ fn check_console(console: &ConsoleSpec, problems: &mut SpecFieldErrors) {
     if console.pod.anti_affinity != AntiAffinity::default() {
         problems.add(
             "spec.console.pod.antiAffinity",
+            "the console has only one pod",
+        );
+    }
+    if console.pod.zone_spread != ZoneSpread::default() {
+        problems.add(
+            "spec.console.pod.zoneSpread",
             "the console has only one pod",
         );
     }
@@ -1068,11 +1102,12 @@ fn check_console(console: &ConsoleSpec, problems: &mut SpecFieldErrors) {
         path.starts_with('/') && !path.contains("//") && path.chars().all(plain),
         "takes a plain path such as /console",
     );
+    let secret = ingress.tls_secret_ref.as_ref().map(|secret| &*secret.name);
     for (field, name) in [
-        ("className", &ingress.class_name),
-        ("tlsSecretName", &ingress.tls_secret_name),
+        ("className", ingress.class_name.as_deref()),
+        ("tlsSecretRef.name", secret),
     ] {
-        let is_right = name.as_deref().is_none_or(is_dns_name);
+        let is_right = name.is_none_or(is_dns_name);
         check(
             field,
             is_right,
@@ -1141,6 +1176,12 @@ fn check_env(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
 fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     if pod.affinity.is_some() && pod.anti_affinity != AntiAffinity::default() {
         problems.add(path, "affinity replaces antiAffinity: set only one of them");
+    }
+    if pod.topology_spread_constraints.is_some() && pod.zone_spread != ZoneSpread::default() {
+        problems.add(
+            path,
+            "topologySpreadConstraints replaces zoneSpread: set only one of them",
+        );
     }
     let mut names = vec!["broker", "namesrv", "console"];
     for (field, container) in additional_containers(pod) {

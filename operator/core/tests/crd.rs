@@ -1,6 +1,8 @@
 //! The definition in `crds/` is up to date, and Kubernetes accepts it.
 
 use operator_core::api;
+use operator_core::validate::{OperatorDefaults, validate};
+use serde_json::{Value, json};
 
 #[test]
 fn the_committed_definitions_are_the_generated_ones() {
@@ -15,10 +17,10 @@ fn the_committed_definitions_are_the_generated_ones() {
 }
 
 #[test]
-fn a_client_side_apply_can_hold_it() {
+fn a_client_side_apply_can_hold_two_versions() {
     for crd in api::crds() {
         let size = serde_json::to_vec(&crd).unwrap().len();
-        assert!(size < api::MAX_CRD_BYTES / 4 * 3, "{size} bytes");
+        assert!(size < api::MAX_CRD_BYTES / 2, "{size} bytes");
     }
 }
 
@@ -87,4 +89,44 @@ fn no_field_keeps_a_null() {
         walk("", &serde_json::to_value(&crd).unwrap(), &mut kept);
         assert!(kept.is_empty(), "{kept:?}");
     }
+}
+
+/// Server-side apply makes `null` of an object that loses its last field, unless it is atomic.
+/// Other objects must not be atomic, or each would have only one field manager.
+#[test]
+fn exactly_the_objects_that_turn_a_feature_on_are_atomic() {
+    fn walk(pointer: &str, schema: &Value, spec: &Value, atomic: &mut Vec<String>) {
+        let effect = |spec: &Value| {
+            let cluster =
+                api::RocketCluster::new("demo", serde_json::from_value(spec.clone()).unwrap());
+            validate(&cluster, &OperatorDefaults::default()).unwrap()
+        };
+        for (name, field) in schema["properties"].as_object().into_iter().flatten() {
+            let is_embedded = ["resources", "affinity"].contains(&name.as_str());
+            if is_embedded || !field["properties"].is_object() {
+                continue;
+            }
+            let (mut with, path) = (spec.clone(), format!("{pointer}/{name}"));
+            let is_atomic = field["x-kubernetes-map-type"] == "atomic";
+            let object = &mut with.pointer_mut(pointer).unwrap()[name];
+            if field["required"].is_null() {
+                *object = json!({});
+                assert_eq!(effect(&with) != effect(spec), is_atomic, "{path}");
+            } else if name == "backup" {
+                *object = json!({"to": "s3://b"});
+            } else {
+                continue;
+            }
+            atomic.extend(is_atomic.then(|| path.clone()));
+            walk(&path, field, &with, atomic);
+        }
+    }
+    let schema = json!(api::crds()[0].spec.versions[0].schema);
+    let schema = &schema["openAPIV3Schema"]["properties"]["spec"];
+    let mut atomic = Vec::new();
+    walk("", schema, &json!({"mode": "2m-2s-sync"}), &mut atomic);
+    assert!(
+        atomic.iter().any(|path| path == "/broker/backup/drill"),
+        "{atomic:?}"
+    );
 }

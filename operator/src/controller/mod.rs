@@ -9,7 +9,6 @@
 mod apply;
 pub mod backups;
 pub mod context;
-mod defaults;
 mod election_watch;
 mod image_checks;
 mod pod_events;
@@ -18,6 +17,7 @@ mod snapshot;
 mod snapshot_cache;
 mod status;
 pub mod topics;
+mod unreadable;
 mod upgrade_queue;
 mod volumes;
 mod zones;
@@ -32,7 +32,7 @@ use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod, Service, ServiceAccount};
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use kube::core::{DeserializeGuard, NamespaceResourceScope, PartialObjectMeta};
+use kube::core::{NamespaceResourceScope, PartialObjectMeta};
 use kube::runtime::controller::{Action, Config, Controller, Error as ControllerError};
 use kube::runtime::events::EventType;
 use kube::runtime::reflector::{self, ObjectRef};
@@ -51,6 +51,7 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use self::snapshot::{ClusterSnapshot, CompressedClusterSnapshot};
+use self::unreadable::DeserializeGuard;
 use crate::controller::context::ReconcileContext;
 use crate::error::Error;
 
@@ -201,20 +202,9 @@ where
 }
 
 /// Removes the notes of the API server about who has set which field. They need more memory than
-/// the rest of an object. What is left says whether the manager for defaults is among them.
+/// the rest of an object.
 fn strip_managed_fields(object: &mut impl Resource) {
-    let fields = &mut object.meta_mut().managed_fields;
-    let ours: Vec<_> = fields
-        .take()
-        .into_iter()
-        .flatten()
-        .filter(defaults::is_defaults_manager)
-        .map(|mut entry| {
-            entry.fields_v1 = None;
-            entry
-        })
-        .collect();
-    *fields = (!ours.is_empty()).then_some(ours);
+    object.meta_mut().managed_fields = None;
 }
 
 fn api<K>(context: &ReconcileContext, namespace: Option<&str>) -> Api<K>
@@ -269,12 +259,9 @@ async fn reconcile_cluster(
             .remove_cluster(&namespace, &object.name_any());
         return Ok(Action::await_change());
     }
-    let cluster = match &object.0 {
-        Ok(cluster) => cluster,
-        Err(invalid) => {
-            status::write_unreadable(context, object, &invalid.error).await?;
-            return Ok(Action::requeue(INVALID_REQUEUE_INTERVAL));
-        }
+    let Ok(cluster) = &object.0 else {
+        status::write_unreadable(context, object).await;
+        return Ok(Action::requeue(INVALID_REQUEUE_INTERVAL));
     };
     let validated = match validate(cluster, &context.defaults) {
         Ok(validated) => validated,
@@ -373,7 +360,6 @@ async fn observe(
         }
     }
     let slot = context.acquire_permit().await;
-    defaults::fill(context, cluster, validated).await;
     let changes = context.snapshots.change_count(namespace, name);
     let read = snapshot::read(context, validated).await?;
     let packed = changes.and_then(|_| read.pack());

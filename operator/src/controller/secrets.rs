@@ -7,6 +7,7 @@
 mod authority;
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use k8s_openapi::ByteString;
@@ -111,6 +112,7 @@ pub(super) async fn cluster_admin(
         cluster,
         validated,
         api: Api::namespaced(context.client.clone(), namespace),
+        has_changed_certificate: AtomicBool::new(false),
     };
     let Some(identity) = secrets.identity(observed).await? else {
         context.clients.insert(namespace, name, None);
@@ -173,6 +175,8 @@ struct SecretReconciler<'a> {
     cluster: &'a RocketCluster,
     validated: &'a ValidatedClusterSpec,
     api: Api<Secret>,
+    /// This reconcile has changed the servers' TLS Secret.
+    has_changed_certificate: AtomicBool,
 }
 
 impl SecretReconciler<'_> {

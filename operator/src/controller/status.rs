@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
-use kube::core::{DeserializeGuard, NamespaceResourceScope};
+use kube::core::NamespaceResourceScope;
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::{RocketCluster, RocketClusterStatus};
@@ -16,7 +16,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::{RocketClusterParseResult, reference, warn};
+use super::unreadable::{self, DeserializeGuard};
+use super::{RocketClusterParseResult, reference};
 use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_not_found};
 
@@ -101,36 +102,16 @@ pub(super) async fn write_failed(
     write(context, cluster, before, &status).await
 }
 
-/// Handles an object that cannot be parsed as a RocketCluster, because an old or damaged definition
-/// accepted it. Its status cannot be parsed either.
+/// Writes the status of an object that cannot be read as a RocketCluster.
 pub(super) async fn write_unreadable(
     context: &ReconcileContext,
     object: &RocketClusterParseResult,
-    error: &str,
-) -> Result<(), Error> {
-    let message = format!("this object cannot be read as a RocketCluster: {error}");
-    tracing::warn!(
-        namespace = object.namespace(),
-        name = object.name_any(),
-        error,
-        "not readable"
-    );
-    let status = status::refused(
-        &context.defaults.tag,
-        object.meta().generation,
-        "NotReadable",
-        &message,
-        None,
-        &now(),
-    );
-    warn(context, object, "NotReadable", &message).await;
-    match write(context, object, None, &status).await {
-        // The API server may refuse every write to such an object. The user has the event.
-        Err(refused) => {
-            tracing::debug!(%refused, "status not written");
-            Ok(())
-        }
-        Ok(()) => Ok(()),
+) {
+    if let Some(conditions) = unreadable::report(context, object).await {
+        let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
+        context
+            .metrics
+            .set_conditions(&namespace, &name, &conditions);
     }
 }
 

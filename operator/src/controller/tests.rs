@@ -803,6 +803,41 @@ async fn an_object_that_cannot_be_read_is_told_and_stops_nobody_else() {
 }
 
 #[tokio::test]
+async fn a_spec_with_an_unknown_field_changes_nothing_and_keeps_its_status() {
+    let (fake, context) = running(multi_master()).await;
+    fake.edit("rocketclusters", "demo", |o| {
+        o["status"]["newer"] = json!(1)
+    });
+    let status = || fake.get("rocketclusters", "demo").unwrap()["status"].take();
+    let (mut before, progressing) = (status(), condition(&fake, "demo", "Progressing"));
+    let mut spec =
+        json!({"mode": "multi-master", "broker": {"groups": 3}, "security": {"audit": {}}});
+    fake.user_applies("demo", spec.clone());
+    for _ in 0..2 {
+        reconcile_once(&fake, &context, "demo").await.unwrap();
+    }
+    assert_eq!(fake.state().writes, ["PATCH rocketclusters/demo/status"]);
+    let (stalled, _, message) = condition(&fake, "demo", "Stalled");
+    assert_eq!(stalled, "True");
+    assert!(
+        message.starts_with("spec.security.audit: unknown field"),
+        "{message}"
+    );
+    assert_eq!(condition(&fake, "demo", "Ready").0, "False");
+    assert_eq!(condition(&fake, "demo", "Progressing"), progressing);
+    before["conditions"] = status()["conditions"].take();
+    before["observedGeneration"] =
+        fake.get("rocketclusters", "demo").unwrap()["metadata"]["generation"].take();
+    assert_eq!(status(), before);
+
+    spec["security"] = Value::Null;
+    fake.user_applies("demo", spec);
+    converge(&fake, &context, "demo").await;
+    assert_eq!(status()["groups"], 3);
+    assert!(!status().to_string().contains("NotReadable"));
+}
+
+#[tokio::test]
 async fn a_deleted_cluster_is_left_to_the_garbage_collector() {
     let (fake, context) = running(multi_master()).await;
     fake.edit("rocketclusters", "demo", |o| {
@@ -1162,49 +1197,13 @@ async fn what_keeps_kubernetes_from_making_a_pod_is_told() {
 }
 
 #[tokio::test]
-async fn the_number_of_groups_stands_in_the_spec_for_all_modes() {
-    for (mode, groups) in [
-        ("single-master", 1),
-        ("multi-master", 2),
-        ("2m-2s-async", 2),
-        ("2m-2s-sync", 2),
-        ("dledger", 1),
-    ] {
-        let (fake, context) = running(json!({"mode": mode})).await;
+async fn the_default_number_of_groups_is_only_in_the_status() {
+    for (mode, groups) in [("single-master", 1), ("2m-2s-sync", 2), ("dledger", 1)] {
+        let (fake, _) = running(json!({"mode": mode})).await;
         let object = fake.get("rocketclusters", "demo").unwrap();
-        assert_eq!(object["spec"]["broker"]["groups"], groups, "{mode}");
+        assert_eq!(object["spec"], json!({"mode": mode}));
         assert_eq!(object["status"]["groups"], groups, "{mode}");
-        // A number that the user wrote is kept, and a paused cluster is not changed.
-        let three = json!({"mode": "multi-master", "broker": {"groups": 3}});
-        fake.user_applies("other", three);
-        reconcile_once(&fake, &context, "other").await.unwrap();
-        let object = fake.get("rocketclusters", "other").unwrap();
-        assert_eq!(object["spec"]["broker"]["groups"], 3);
-        fake.user_applies("still", json!({"mode": mode, "paused": true}));
-        reconcile_once(&fake, &context, "still").await.unwrap();
-        let object = fake.get("rocketclusters", "still").unwrap();
-        assert!(object["spec"]["broker"]["groups"].is_null());
     }
-}
-
-#[tokio::test]
-async fn nobody_owns_the_number_of_groups_that_nobody_wrote() {
-    let fake = FakeKube::default();
-    fake.user_applies("demo", multi_master());
-    let entry = |manager: &str| json!({"manager": manager, "operation": "Update", "fieldsType": "FieldsV1", "fieldsV1": {}});
-    fake.edit("rocketclusters", "demo", |object| {
-        object["metadata"]["managedFields"] =
-            json!([entry("kubectl"), entry("rocketcluster-defaults")]);
-    });
-    reconcile_once(&fake, &fake.context(), "demo")
-        .await
-        .unwrap();
-    let object = fake.get("rocketclusters", "demo").unwrap();
-    assert_eq!(
-        object["metadata"]["managedFields"],
-        json!([entry("kubectl")])
-    );
-    assert_eq!(object["spec"]["broker"]["groups"], 2);
 }
 
 /// An operator whose default images have this tag. Every other tag is another version.
@@ -1311,7 +1310,7 @@ async fn a_cluster_is_updated_only_when_it_may_and_lets_others_pass() {
     fake.user_applies("a", spec(json!({"policy": "Manual"})));
     // A window that is open for an hour, half a day from now.
     let later = status::now().0.as_second() / 3_600 % 24 + 12;
-    let window = json!({"start": format!("{:02}:00", later % 24), "hours": 1});
+    let window = json!({"start": format!("{:02}:00", later % 24), "duration": "1h"});
     fake.user_applies("b", spec(json!({"maintenanceWindows": [window]})));
     fake.user_applies("c", json!({"mode": "single-master", "paused": true}));
     let context = version(&fake, "2");

@@ -204,8 +204,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
         })?;
         declared.push(object);
     }
-    let cluster: RocketCluster =
-        serde_json::from_value(value.clone()).map_err(ManifestProblems::one)?;
+    let cluster: RocketCluster = api::from_value_strict(&value).map_err(ManifestProblems::one)?;
     // No image is pulled; the names only have to be valid.
     let defaults = OperatorDefaults {
         repository: "local".to_owned(),
@@ -586,6 +585,59 @@ mod tests {
             "{mode: single-master, broker: {config: {brokerName: x}}}",
         ));
         assert!(owned.contains("spec.broker.config.brokerName"), "{owned}");
+    }
+
+    #[test]
+    fn a_mistake_in_a_type_of_kubernetes_has_its_place() {
+        let sidecar = |fields: &str| {
+            problem(&cluster(&format!(
+                "{{mode: dledger, broker: {{pod: {{sidecars: [{{name: a, {fields}}}]}}}}}}"
+            )))
+        };
+        assert_eq!(
+            sidecar("imag: b"),
+            "spec.broker.pod.sidecars[0]: unknown field imag; did you mean image?"
+        );
+        assert_eq!(
+            sidecar("securityContext: {runAsUsr: 1}"),
+            "spec.broker.pod.sidecars[0].securityContext.runAsUsr: unknown field"
+        );
+    }
+
+    #[test]
+    fn schema_and_parser_accept_the_same_durations() {
+        let pointer = "/properties/spec/properties/broker/properties/backup/properties/every";
+        let schema = schema("RocketCluster").unwrap().pointer(pointer).unwrap();
+        let numbers = [
+            "",
+            "0",
+            "00",
+            "07",
+            "7",
+            "+7",
+            "-1",
+            "1.5",
+            "1e3",
+            " 7",
+            "7 ",
+            "٧",
+            "1h3",
+            "P1",
+            "9999999",
+            "10000000",
+            "4294967296",
+        ];
+        let mut accepted = 0;
+        for number in numbers {
+            for unit in ["", "s", "m", "h", "d", "w", "ms", "M", "S", "d\n"] {
+                let (text, mut problems) = (format!("{number}{unit}"), Vec::new());
+                check_shape(schema, &text.as_str().into(), "", &mut problems);
+                let parsed = text.parse::<api::DurationSpec>();
+                assert_eq!(problems.is_empty(), parsed.is_ok(), "{text:?}");
+                accepted += usize::from(parsed.is_ok());
+            }
+        }
+        assert_eq!(accepted, 12);
     }
 
     #[test]

@@ -429,7 +429,9 @@ mod tests {
             super::prepare(directory.path(), &cluster, &given, &users, 0, false).map(drop)
         };
         check("{}").unwrap();
-        let refused = check("{secretName: my-cert}").unwrap_err().to_string();
+        let refused = check("{secretRef: {name: my-cert}}")
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains("my-cert: it must be in the same file"));
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
     }

@@ -38,8 +38,8 @@ fn broker_pod(spec: &Value) -> PodSpec {
     let mut spec = spec.clone();
     spec["broker"] = json!({
         "backup": {"to": BUCKET, "every": "1s", "keep": "7d"},
-        "restore": {"from": BUCKET},
     });
+    spec["bootstrap"] = json!({"restore": {"from": BUCKET}});
     let set = build(&validated(&spec)).stateful_sets.pop().unwrap();
     set.spec.unwrap().template.spec.unwrap()
 }
@@ -277,7 +277,7 @@ fn console_container_trusts_both_authorities_while_the_secret_changes() {
 
     // The console has the new Secret already, and the servers still have the old one.
     spec["console"] = json!({"signIn": false});
-    spec["security"]["tls"]["secretName"] = json!("next");
+    spec["security"]["tls"]["secretRef"] = json!({"name": "next"});
     let mut cluster = validated(&spec);
     cluster.security.tls.as_mut().unwrap().extra_ca = Some("demo-rocketmq-tls".to_owned());
     ContainerProcess::start(&f, &console_pod(&cluster), "console").expect(

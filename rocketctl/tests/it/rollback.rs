@@ -7,7 +7,7 @@ fn a_setting_that_ends_the_start_is_rolled_back_and_a_good_one_passes_the_send_c
     let f = LocalClusterFixture::new();
     let file = |flush: &str, env: &str| {
         f.file(&format!(
-            "{{mode: single-master, security: {{authentication: {{}}, tls: {{}}}}, broker: {{config: {{mappedFileSizeCommitLog: 1048576, flushDiskType: {flush}}}, pod: {{env: [{env}]}}}}}}"
+            "{{mode: single-master, security: {{authentication: {{}}, tls: {{mode: Permissive}}}}, broker: {{config: {{mappedFileSizeCommitLog: 1048576, flushDiskType: {flush}}}, pod: {{env: [{env}]}}}}}}"
         ))
     };
     f.up(&file("ASYNC_FLUSH", ""), &[]);

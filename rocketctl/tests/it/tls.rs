@@ -18,7 +18,9 @@ pub(super) fn certificate() -> SecretData {
 }
 
 fn manifest(f: &LocalClusterFixture, secret: Option<&str>, data: &SecretData) -> PathBuf {
-    let tls = json!({"mode": "Enforcing", "requireClientCertificates": true, "secretName": secret});
+    let reference = secret.map(|name| json!({"name": name}));
+    let tls =
+        json!({"mode": "Enforcing", "requireClientCertificates": true, "secretRef": reference});
     let spec = json!({
         "mode": "2m-2s-async", "nameServer": {"replicas": 1}, "broker": {"groups": 1},
         "security": {"tls": tls},

@@ -9,8 +9,15 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::duration::{DurationRange, DurationSpec};
+use super::secret_reference::SecretReference;
+
 /// Continuous backups to S3, by a sidecar of each broker.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[x_kube(
+    validation = DurationRange::POSITIVE.rule("every"),
+    validation = DurationRange::POSITIVE.rule("keep"),
+)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupSpec {
     /// Where to save: s3://bucket/directory. Each broker uses the directory NAMESPACE/POD below it.
@@ -22,18 +29,15 @@ pub struct BackupSpec {
     /// Time between two backups, for example 30s or 5m. The newest messages are not saved for about
     /// this long.
     #[serde(default = "default_every")]
-    #[schemars(length(max = 8), regex(pattern = r"^[1-9][0-9]*[smhd]$"))]
-    pub every: String,
+    pub every: DurationSpec,
     /// How long old backups are kept, for example 7d. Default: for ever.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 8), regex(pattern = r"^[1-9][0-9]*[smhd]$"))]
-    pub keep: Option<String>,
+    pub keep: Option<DurationSpec>,
     /// A Secret whose keys are environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
     /// AWS_REGION, AWS_ENDPOINT_URL; and ca.crt for a server with a private CA. Changes need no
     /// restart. Default: the role of the pods' service account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(min = 1, max = 253))]
-    pub secret_name: Option<String>,
+    pub secret_ref: Option<SecretReference>,
     /// A broker group in which no member has data is restored from its newest backup. It begins
     /// empty only if the object store answers that there is none. So the same file serves on the
     /// first day and after a disaster.
@@ -42,9 +46,11 @@ pub struct BackupSpec {
     /// Restore drills: each sidecar restores its newest backup, starts a broker with it, and reads
     /// from all queues; `drill: {}` is enough. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub drill: Option<RestoreDrillSpec>,
     /// Resource requests and limits of the sidecar. It needs up to 256 MiB of memory while it saves
-    /// large logs.
+    /// large logs. Default: requests of 20m and 64Mi, and a memory limit of 512Mi, or 1Gi with
+    /// drills.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
 }
@@ -53,13 +59,13 @@ pub struct BackupSpec {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[x_kube(
     validation = Rule::new("has(self.volumeSize) || !has(self.storageClassName)").message("storageClassName needs volumeSize"),
+    validation = DurationRange::POSITIVE.rule("every"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreDrillSpec {
     /// Time between two drills. One that has failed is repeated after an hour at the latest.
     #[serde(default = "default_drill_every")]
-    #[schemars(length(max = 8), regex(pattern = r"^[1-9][0-9]*[smhd]$"))]
-    pub every: String,
+    pub every: DurationSpec,
     /// Size of an ephemeral volume of each broker's pod for the restored store. Default: the disk
     /// of the node, of which a drill leaves 15 % free.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -132,10 +138,9 @@ pub struct RestoreSpec {
         regex(pattern = r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$")
     )]
     pub backup: Option<String>,
-    /// A Secret as in `backup.secretName`. Default: the role of the pods' service account.
+    /// A Secret as in `broker.backup.secretRef`. Default: the role of the pods' service account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(min = 1, max = 253))]
-    pub secret_name: Option<String>,
+    pub secret_ref: Option<SecretReference>,
 }
 
 impl BackupSpec {
@@ -147,15 +152,15 @@ impl BackupSpec {
             namespace: None,
             at: None,
             backup: None,
-            secret_name: self.secret_name.clone(),
+            secret_ref: self.secret_ref.clone(),
         })
     }
 }
 
-fn default_drill_every() -> String {
-    "1d".to_owned()
+fn default_drill_every() -> DurationSpec {
+    DurationSpec::from_days(1)
 }
 
-fn default_every() -> String {
-    "30s".to_owned()
+fn default_every() -> DurationSpec {
+    DurationSpec::from_secs(30)
 }

@@ -11,6 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::pod::PodOverrides;
+use super::secret_reference::SecretReference;
 
 /// Web pages that show the cluster. If nobody has to sign in, whoever reaches them can read all
 /// messages.
@@ -32,8 +33,10 @@ pub struct ConsoleSpec {
     /// An Ingress, through which browsers outside of the Kubernetes cluster reach the console.
     /// Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub ingress: Option<ConsoleIngressSpec>,
-    /// Resource requests and limits of the console.
+    /// Resource requests and limits of the console. Default: requests of 10m and 32Mi, and a memory
+    /// limit of 256Mi.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
     /// Settings of the pod.
@@ -85,11 +88,7 @@ pub struct ConsoleIngressSpec {
     pub class_name: Option<String>,
     /// Secret with the certificate, for https.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(
-        length(min = 1, max = 253),
-        regex(pattern = r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$")
-    )]
-    pub tls_secret_name: Option<String>,
+    pub tls_secret_ref: Option<SecretReference>,
     /// Annotations of the Ingress, for example for a sign-in at the ingress controller.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
@@ -102,7 +101,7 @@ impl Default for ConsoleIngressSpec {
             host: None,
             path: root(),
             class_name: None,
-            tls_secret_name: None,
+            tls_secret_ref: None,
             annotations: BTreeMap::new(),
         }
     }

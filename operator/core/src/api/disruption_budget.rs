@@ -7,13 +7,21 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct DisruptionBudgetSpec {
-    /// With false the operator makes none, for example because you have your own. Default: true.
+    /// Managed (the default): the operator makes the budgets. Unmanaged: it makes none, for example
+    /// because you have your own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub enabled: Option<bool>,
+    pub policy: Option<DisruptionBudgetPolicy>,
     /// Pods of one budget that may be missing. With more, a drain can stop all sends. Default: 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 27))]
     pub max_unavailable: Option<i32>,
+}
+
+/// Who makes the PodDisruptionBudgets.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DisruptionBudgetPolicy {
+    Managed,
+    Unmanaged,
 }
 
 impl DisruptionBudgetSpec {
@@ -22,6 +30,7 @@ impl DisruptionBudgetSpec {
 
     /// The pods of a budget that may be missing; `None` if there are no budgets.
     pub fn limit(self) -> Option<i32> {
-        (self.enabled != Some(false)).then(|| self.max_unavailable.unwrap_or(1))
+        (self.policy != Some(DisruptionBudgetPolicy::Unmanaged))
+            .then(|| self.max_unavailable.unwrap_or(1))
     }
 }

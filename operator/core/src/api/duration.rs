@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
+use kube::core::Rule;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +29,21 @@ pub struct DurationSpec {
 pub struct ParseDurationError(String);
 
 impl DurationSpec {
+    pub const fn from_secs(amount: u32) -> Self {
+        let unit = UNITS[0];
+        Self { amount, unit }
+    }
+
+    pub const fn from_hours(amount: u32) -> Self {
+        let unit = UNITS[2];
+        Self { amount, unit }
+    }
+
+    pub const fn from_days(amount: u32) -> Self {
+        let unit = UNITS[3];
+        Self { amount, unit }
+    }
+
     /// The length in seconds.
     pub fn as_secs(self) -> i64 {
         i64::from(self.amount) * i64::from(self.unit.1)
@@ -84,5 +100,50 @@ impl JsonSchema for DurationSpec {
             "maxLength": MAX_DIGITS + 1,
             "pattern": "^(0|[1-9][0-9]*)[smhd]$",
         })
+    }
+}
+
+/// The values that a field of type [`DurationSpec`] may have.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DurationRange {
+    pub(crate) min: DurationSpec,
+    pub(crate) max: Option<DurationSpec>,
+}
+
+impl DurationRange {
+    pub(crate) const POSITIVE: Self = Self {
+        min: DurationSpec::from_secs(1),
+        max: None,
+    };
+
+    pub(crate) fn contains(self, duration: DurationSpec) -> bool {
+        let max = self.max.map_or(i64::MAX, DurationSpec::as_secs);
+        (self.min.as_secs()..=max).contains(&duration.as_secs())
+    }
+
+    /// The same check as a rule of the object that has `field`. CEL's `duration()` has no days.
+    pub(super) fn rule(self, field: &str) -> Rule {
+        let units = UNITS.map(|(unit, seconds)| format!("'{unit}': {seconds}"));
+        let (text, units) = (format!("self.{field}"), units.join(", "));
+        let last = format!("size({text}) - 1");
+        let seconds =
+            format!("int({text}.substring(0, {last})) * {{{units}}}[{text}.substring({last})]");
+        let min = self.min.as_secs();
+        let max = self.max.map(|max| format!(" && s <= {}", max.as_secs()));
+        let max = max.unwrap_or_default();
+        Rule::new(format!(
+            "!has({text}) || [{seconds}].all(s, s >= {min}{max})"
+        ))
+        .field_path(format!(".{field}"))
+        .message(format!("must be {self}").as_str())
+    }
+}
+
+impl fmt::Display for DurationRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.max {
+            Some(max) => write!(f, "from {} to {max}", self.min),
+            None => write!(f, "at least {}", self.min),
+        }
     }
 }

@@ -7,8 +7,11 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::duration::{DurationRange, DurationSpec};
+
 /// Each broker group begins as slaves of the Apache master with its name.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[x_kube(validation = MigrationSpec::DRAIN_PERIOD.rule("drainPeriod"))]
 #[serde(rename_all = "camelCase")]
 pub struct MigrationSpec {
     /// All name servers of the old cluster, each as host:port. The brokers register with them, too.
@@ -23,16 +26,23 @@ pub struct MigrationSpec {
     pub name_servers: Vec<String>,
     /// Names of the broker groups that take over from their old masters, one after the other. The
     /// operator makes the old master refuse messages, and promotes the new one when it has all of
-    /// them. Until then, removing a name opens the old master again.
+    /// them. Until then, removing a name opens the old master again. A name counts only if it
+    /// is added after its group was created.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 999), inner(length(min = 1, max = 127)))]
     pub take_over: Vec<String>,
-    /// Seconds between taking an old master out of the routes and its first refused message, so
-    /// that producers move to other groups. Default: 35, because clients ask for routes every
-    /// 30 s; 0 if there is only one group.
+    /// Time between taking an old master out of the routes and its first refused message, so that
+    /// producers move to other groups; at most 240s. Default: 35s, because clients ask for routes
+    /// every 30 s; 0s if there is only one group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = 0, max = 240))]
-    pub drain_seconds: Option<i32>,
+    pub drain_period: Option<DurationSpec>,
+}
+
+impl MigrationSpec {
+    pub(crate) const DRAIN_PERIOD: DurationRange = DurationRange {
+        min: DurationSpec::from_secs(0),
+        max: Some(DurationSpec::from_secs(240)),
+    };
 }
 
 /// How far one broker group has moved.

@@ -2,6 +2,7 @@
 
 mod access;
 mod backup;
+mod bootstrap;
 mod console;
 mod disruption_budget;
 mod duration;
@@ -21,14 +22,17 @@ mod scaling;
 mod secret_reference;
 mod security;
 mod status;
+mod strict;
 mod updates;
 
 use std::collections::BTreeMap;
 
 pub use access::{ExternalAccessSpec, ExternalAccessType, ExternalTrafficPolicy, IpFamilyPolicy};
 pub use backup::{BackupSpec, RestoreDrillSpec, RestoreDrillStatus, RestoreSpec};
+pub use bootstrap::BootstrapSpec;
 pub use console::{AuthProxySpec, ConsoleIngressSpec, ConsoleSpec, ConsoleStatus};
-pub use disruption_budget::DisruptionBudgetSpec;
+pub use disruption_budget::{DisruptionBudgetPolicy, DisruptionBudgetSpec};
+pub(crate) use duration::DurationRange;
 pub use duration::{DurationSpec, ParseDurationError};
 pub use failover::{DataDurability, ElectionStatus, FailoverSpec};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
@@ -38,15 +42,15 @@ use kube::CustomResourceExt;
 pub use metadata_status::{MetadataResourceStatus, ServiceBindingReference, UserCredentialsStatus};
 pub use migration::{MigrationSpec, MigrationStatus, MigrationStep};
 pub use network_policy::{NetworkPolicyEgressSpec, NetworkPolicySpec};
-pub use pod::{AntiAffinity, ExtraMount, ExtraVolume, PodOverrides};
+pub use pod::{AntiAffinity, ExtraMount, ExtraVolume, PodOverrides, ZoneSpread};
 pub use quota::QuotaSpec;
 pub use rocket_backup::{
     BackupPhase, BrokerGroupBackupStatus, RocketBackup, RocketBackupSpec, RocketBackupStatus,
 };
 pub use rocket_cluster::{
-    BrokerSpec, ClusterMode, ConfigProperties, ImageSpec, MAX_GROUPS, MAX_NAME_LENGTH,
-    MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP, NameServerSpec, PullPolicy, RocketCluster,
-    RocketClusterSpec, StorageSpec, VolumeRetentionPolicy,
+    BrokerSpec, ClusterMode, ConfigProperties, ImageDigests, ImageSpec, MAX_GROUPS,
+    MAX_NAME_LENGTH, MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP, NameServerSpec, PullPolicy,
+    RocketCluster, RocketClusterSpec, StorageSpec, VolumeRetentionPolicy,
 };
 pub use rocket_consumer_group::{
     LiteConsumerSpec, LiteSubscriptionModel, RocketConsumerGroup, RocketConsumerGroupSpec,
@@ -58,14 +62,15 @@ pub use rocket_user::{PermissionDecision, RocketUser, RocketUserSpec, UserAction
 pub use scaling::{ScaleInSpec, ScaleInStatus, ScaleInStep};
 pub use secret_reference::SecretReference;
 pub use security::{
-    AuthenticationSpec, MAX_RENEWAL_GENERATION, RenewalSpec, SecurityEnforcementMode, SecuritySpec,
-    TlsSpec,
+    AuthenticationSpec, BrokersPasswordRenewalSpec, MAX_RENEWAL_GENERATION, RenewalSpec,
+    SecurityEnforcementMode, SecuritySpec, TlsSpec,
 };
 use serde_json::json;
 pub use status::{
     BrokerGroupStatus, BrokerStatus, BrokerStatusRole, ClusterWaitStatus, GrpcEndpointStatus,
     NameServerPodStatus, NameServersStatus, PodPlacement, RocketClusterStatus,
 };
+pub use strict::{UnreadableField, from_value_strict};
 pub use updates::{ClusterUpdatesSpec, DayOfWeek, MaintenanceWindow, UpdatePolicy};
 
 /// API group of everything here.
@@ -78,9 +83,9 @@ pub const VERSION: &str = "v1beta1";
 pub const MAX_CRD_BYTES: usize = 262_144;
 
 /// The definitions as they are installed. They differ from what the derive macro makes in three
-/// points: types of Kubernetes itself have no descriptions, every optional field accepts `null`,
-/// and a new object has the status `observedGeneration: -1`. Without it, deployment tools would
-/// take an object for ready that nobody has looked at.
+/// points: types of Kubernetes itself have only their own fields and no descriptions, every
+/// optional field accepts `null`, and a new object has the status `observedGeneration: -1`. Without
+/// it, deployment tools would take an object for ready that nobody has looked at.
 pub fn crds() -> Vec<CustomResourceDefinition> {
     vec![
         finalize_crd(RocketCluster::crd()),
@@ -167,8 +172,8 @@ pub fn crds_yaml() -> Result<String, serde_saphyr::ser::Error> {
     Ok(crd_files()?.into_values().collect())
 }
 
-/// Fields whose types come from Kubernetes. Their descriptions would be most of the text, and
-/// `kubectl explain pod.spec` has them.
+/// Fields whose types come from Kubernetes. Their descriptions and inner objects would be most of
+/// the text. `kubectl explain pod.spec` has them, and [`from_value_strict`] checks them.
 const EMBEDDED_FIELDS: &[&str] = &[
     "sidecars",
     "initContainers",
@@ -198,10 +203,26 @@ fn strip_embedded(schema: &mut JSONSchemaProps) {
     for (name, property) in properties {
         if EMBEDDED_FIELDS.contains(&name.as_str()) {
             for_each_child(property, &mut strip);
+            open_inner_objects(property);
         } else {
             strip_embedded(property);
             for_each_child(property, &mut strip_embedded);
         }
+    }
+}
+
+/// Keeps the fields of a type, or of a list's items, and lets the objects in them have any content.
+fn open_inner_objects(schema: &mut JSONSchemaProps) {
+    fn open(schema: &mut JSONSchemaProps) {
+        if schema.properties.take().is_some() {
+            schema.required = None;
+            schema.x_kubernetes_preserve_unknown_fields = Some(true);
+        }
+        for_each_child(schema, &mut open);
+    }
+    match &mut schema.items {
+        Some(JSONSchemaPropsOrArray::Schema(item)) => for_each_child(item, &mut open),
+        _ => for_each_child(schema, &mut open),
     }
 }
 

@@ -11,9 +11,6 @@ use serde::{Deserialize, Serialize};
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct NetworkPolicySpec {
-    /// Admits clients, the other pods of the cluster, the operator, and readers of metrics.
-    #[serde(default)]
-    pub enabled: bool,
     /// Who may connect as a client, as in a NetworkPolicy. Default: everybody.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
@@ -30,6 +27,7 @@ pub struct NetworkPolicySpec {
     /// namespace that denies egress by default needs it. Default: the policy says nothing about
     /// egress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub egress: Option<NetworkPolicyEgressSpec>,
 }
 

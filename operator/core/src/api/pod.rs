@@ -25,10 +25,19 @@ pub enum AntiAffinity {
     Required,
 }
 
+/// Whether the brokers of a group, and the name servers, must be spread over zones.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ZoneSpread {
+    #[default]
+    Preferred,
+    Required,
+}
+
 /// Settings of the pods.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[x_kube(
     validation = Rule::new("!has(self.affinity) || !has(self.antiAffinity) || self.antiAffinity == 'Preferred'").message("affinity replaces antiAffinity: set only one of them"),
+    validation = Rule::new("!has(self.topologySpreadConstraints) || !has(self.zoneSpread) || self.zoneSpread == 'Preferred'").message("topologySpreadConstraints replaces zoneSpread: set only one of them"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct PodOverrides {
@@ -57,7 +66,12 @@ pub struct PodOverrides {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub tolerations: Vec<Toleration>,
-    /// Replaces the default, which spreads the brokers of a group over zones.
+    /// How the brokers of a group, and the name servers, are spread over zones. Preferred (the
+    /// default): as far as nodes have room. Required: evenly, and over at least two; a pod without
+    /// such a place waits. A change restarts the pods one by one.
+    #[serde(default)]
+    pub zone_spread: ZoneSpread,
+    /// Replaces the default constraint, which zoneSpread describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 16))]
     pub topology_spread_constraints: Option<Vec<TopologySpreadConstraint>>,

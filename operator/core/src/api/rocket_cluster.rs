@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::access::ExternalAccessSpec;
 use super::backup::{BackupSpec, RestoreSpec};
+use super::bootstrap::BootstrapSpec;
 use super::console::ConsoleSpec;
 use super::disruption_budget::DisruptionBudgetSpec;
 use super::failover::FailoverSpec;
@@ -93,6 +94,10 @@ pub const MAX_NAME_LENGTH: usize = 41;
         .message("with spec.broker.failover a majority of the name servers elects the masters, and it must survive the loss of one: set nameServer.replicas to 3 or 5"),
     validation = Rule::new("!has(self.broker) || !has(self.broker.failover) || !has(oldSelf.broker) || !has(oldSelf.broker.failover) || (has(self.nameServer) && has(self.nameServer.replicas) ? self.nameServer.replicas : 3) == (has(oldSelf.nameServer) && has(oldSelf.nameServer.replicas) ? oldSelf.nameServer.replicas : 3)")
         .message("nameServer.replicas cannot be changed while the name servers elect the masters: remove spec.broker.failover first, and add it again afterwards"),
+    validation = Rule::new("!has(self.bootstrap) || !has(self.bootstrap.restore) || (has(oldSelf.bootstrap) && has(oldSelf.bootstrap.restore))")
+        .message("spec.bootstrap.restore is for a new cluster, because existing data is never replaced: create another RocketCluster"),
+    validation = Rule::new("!has(self.bootstrap) || !has(self.bootstrap.migration) || (has(oldSelf.bootstrap) && has(oldSelf.bootstrap.migration))")
+        .message("spec.bootstrap.migration is for a new cluster, because existing data is never replaced: create another RocketCluster"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RocketClusterSpec {
@@ -110,6 +115,9 @@ pub struct RocketClusterSpec {
     /// The brokers.
     #[serde(default)]
     pub broker: BrokerSpec,
+    /// The data with which a new cluster begins. It cannot be added later. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bootstrap: Option<BootstrapSpec>,
     /// The images of name servers, brokers and console. Default: the images that the operator was
     /// installed with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -126,13 +134,16 @@ pub struct RocketClusterSpec {
     /// Web pages that show the cluster; `console: {}` is enough. Default: none. Without
     /// sign-in (`signIn`, `proxy`), whoever reaches them can read all messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub console: Option<ConsoleSpec>,
     /// Users, permissions and TLS. Default: whoever reaches the servers may do everything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub security: Option<SecuritySpec>,
-    /// A NetworkPolicy for the pods.
-    #[serde(default)]
-    pub network_policy: NetworkPolicySpec,
+    /// A NetworkPolicy that admits only clients, the other pods of the cluster, the operator, and
+    /// readers of metrics; `networkPolicy: {}` is enough. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
+    pub network_policy: Option<NetworkPolicySpec>,
     /// While this is true, the operator changes nothing.
     #[serde(default)]
     pub paused: bool,
@@ -144,6 +155,16 @@ pub struct RocketClusterSpec {
     /// default images. Changes of this spec are carried out at once.
     #[serde(default)]
     pub updates: ClusterUpdatesSpec,
+}
+
+impl RocketClusterSpec {
+    pub(crate) fn restore(&self) -> Option<&RestoreSpec> {
+        self.bootstrap.as_ref()?.restore.as_ref()
+    }
+
+    pub(crate) fn migration(&self) -> Option<&MigrationSpec> {
+        self.bootstrap.as_ref()?.migration.as_ref()
+    }
 }
 
 /// How the brokers work together.
@@ -245,7 +266,8 @@ pub struct NameServerSpec {
     /// The PodDisruptionBudget of the name servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disruption_budget: Option<DisruptionBudgetSpec>,
-    /// Resource requests and limits of a name server.
+    /// Resource requests and limits of a name server. Default: requests of 50m and 32Mi, and a
+    /// memory limit of 512Mi.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
     /// Settings of the pods.
@@ -258,14 +280,12 @@ pub struct NameServerSpec {
 #[x_kube(
     validation = Rule::new("self.namePrefix == oldSelf.namePrefix").field_path(".namePrefix").message("spec.broker.namePrefix cannot be changed: topics, offsets and clients know brokers by their names"),
     validation = Rule::new("has(self.names) == has(oldSelf.names) && (!has(self.names) || self.names == oldSelf.names)").message("spec.broker.names cannot be changed: topics, offsets and clients know brokers by their names"),
-    validation = Rule::new("!has(self.migration) || has(oldSelf.migration)").message("spec.broker.migration is for a new cluster, because existing data is never replaced: create another RocketCluster"),
-    validation = Rule::new("!has(self.restore) || has(oldSelf.restore)").message("spec.broker.restore is for a new cluster, because existing data is never replaced: create another RocketCluster"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct BrokerSpec {
-    /// Number of broker groups (broker names). Default: 1 in single-master and dledger, else 2. The
-    /// operator writes the default here, because autoscalers read it. It then stays when the mode
-    /// changes.
+    /// Number of broker groups (broker names). Default: 1 in single-master; otherwise the groups
+    /// that exist, and at least 1 in dledger and 2 in the other modes. An autoscaler needs a number
+    /// here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 999))]
     pub groups: Option<i32>,
@@ -288,6 +308,7 @@ pub struct BrokerSpec {
     /// `failover: {}` is enough. It needs 3 or 5 name servers. Adding or removing it stops one
     /// group after the other for a moment. Default: the first broker of a group is always master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub failover: Option<FailoverSpec>,
     /// Pods of brokers that take no new messages, for example because of a bad disk. Consumers
     /// still read from them.
@@ -316,19 +337,12 @@ pub struct BrokerSpec {
     /// Continuous backups to S3, by a sidecar of each broker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSpec>,
-    /// The backup with which a new cluster begins. Existing data is never replaced.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub restore: Option<RestoreSpec>,
-    /// A running cluster of Apache RocketMQ from which a new cluster copies everything, and takes
-    /// over. Remove it when all clients use the new name servers; that restarts the brokers one by
-    /// one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub migration: Option<MigrationSpec>,
     /// The PodDisruptionBudgets of the brokers. A group that takes sends without any one of its
     /// brokers has its own; other groups share one in twos or threes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disruption_budget: Option<DisruptionBudgetSpec>,
-    /// Resource requests and limits of a broker.
+    /// Resource requests and limits of a broker. Default: requests of 100m and 128Mi, and a memory
+    /// limit of 1Gi, or four times config.memoryBudgetBytes if that is more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
     /// Settings of the pods.
@@ -350,8 +364,6 @@ impl Default for BrokerSpec {
             config: ConfigProperties::default(),
             storage: StorageSpec::broker(),
             backup: None,
-            restore: None,
-            migration: None,
             disruption_budget: None,
             resources: None,
             pod: PodOverrides::default(),
@@ -423,8 +435,8 @@ pub enum VolumeRetentionPolicy {
     Delete,
 }
 
-/// The images: `<repository>/mqnamesrv:<tag>`, `<repository>/mqbroker:<tag>` and, for the console,
-/// `<repository>/rocketctl:<tag>`.
+/// The images: `<repository>/mqnamesrv:<tag>`, `<repository>/mqbroker:<tag>` and, for the console
+/// and backups, `<repository>/rocketctl:<tag>`.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageSpec {
@@ -442,9 +454,32 @@ pub struct ImageSpec {
         regex(pattern = r"^[a-zA-Z0-9_][a-zA-Z0-9_.-]*$")
     )]
     pub tag: Option<String>,
+    /// Pins images by their digests. The tag of such an image is only a label.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digests: Option<ImageDigests>,
     /// When nodes pull the images.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pull_policy: Option<PullPolicy>,
+}
+
+const DIGEST_PATTERN: &str = "^sha256:[0-9a-f]{64}$";
+
+/// The digest of each image.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct ImageDigests {
+    /// Digest of mqnamesrv: `sha256:` and 64 hexadecimal digits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 71), regex(pattern = DIGEST_PATTERN))]
+    pub name_server: Option<String>,
+    /// Digest of mqbroker: `sha256:` and 64 hexadecimal digits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 71), regex(pattern = DIGEST_PATTERN))]
+    pub broker: Option<String>,
+    /// Digest of rocketctl: `sha256:` and 64 hexadecimal digits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 71), regex(pattern = DIGEST_PATTERN))]
+    pub tools: Option<String>,
 }
 
 /// When nodes pull the images.

@@ -7,6 +7,8 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::duration::{DurationRange, DurationSpec};
+
 /// When a cluster takes over what a new version of the operator changes.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
@@ -35,6 +37,7 @@ pub enum UpdatePolicy {
 
 /// A time in which updates may begin. An update that has begun is finished even if the window ends.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[x_kube(validation = MaintenanceWindow::DURATION.rule("duration"))]
 #[serde(rename_all = "camelCase")]
 pub struct MaintenanceWindow {
     /// Days on which the window begins. Default: every day.
@@ -44,13 +47,19 @@ pub struct MaintenanceWindow {
     /// Time of day at which it begins, such as 02:30.
     #[schemars(length(max = 5), regex(pattern = r"^([01][0-9]|2[0-3]):[0-5][0-9]$"))]
     pub start: String,
-    /// Its length in hours.
-    #[schemars(range(min = 1, max = 24))]
-    pub hours: i32,
+    /// Its length, from 1h to 24h.
+    pub duration: DurationSpec,
     /// Time zone, such as Europe/Berlin. Default: UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 64))]
     pub time_zone: Option<String>,
+}
+
+impl MaintenanceWindow {
+    pub(crate) const DURATION: DurationRange = DurationRange {
+        min: DurationSpec::from_hours(1),
+        max: Some(DurationSpec::from_hours(24)),
+    };
 }
 
 /// A day of the week.

@@ -7,10 +7,10 @@ use k8s_openapi::api::core::v1::{
     ResourceRequirements, SecretEnvSource, SecretVolumeSource, Volume, VolumeMount,
 };
 
-use super::pod::{container_security, pod_name, requests};
+use super::pod::{container_security, default_resources, pod_name};
 use super::stateful_set::claim_spec;
 use super::{BACKUP_PORT, CLAIM, DATA_DIR, STORE_DIR, meta, names};
-use crate::api::{ClusterMode, RestoreDrillSpec};
+use crate::api::{ClusterMode, RestoreDrillSpec, SecretReference};
 use crate::names::{BACKUP, BACKUP_SECRET_VOLUME, DRILL_VOLUME, RESTORE, RESTORE_SECRET_VOLUME};
 use crate::validate::ValidatedClusterSpec;
 
@@ -28,9 +28,13 @@ const SECRET_DIR_VARIABLE: &str = "ROCKETCTL_S3_DIR";
 const DRILL_DIR: &str = "/drill";
 /// Name of the sidecar's port.
 const PORT_NAME: &str = "backup";
+/// Twice what the transfers of a large log need.
+const MEMORY_LIMIT_MIB: u64 = 512;
+/// A drill also runs a broker in the sidecar's container.
+const DRILL_MEMORY_LIMIT_MIB: u64 = 1_024;
 
 pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
-    let (image, spec) = cluster.broker.backup.as_ref()?;
+    let spec = cluster.broker.backup.as_ref()?;
     let mut args = vec![
         "create".to_owned(),
         format!("--store={STORE_DIR}"),
@@ -44,9 +48,8 @@ pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
         args.push(format!("--drill-every={}", drill.every));
         args.push(format!("--drill-dir={DRILL_DIR}"));
     }
-    let secret = (spec.secret_name.as_deref()).map(|name| (name, BACKUP_SECRET_VOLUME));
-    let resources = spec.resources.as_ref();
-    let mut container = container(cluster, BACKUP, image, args, secret, resources);
+    let secret = (spec.secret_ref.as_ref()).map(|secret| (&*secret.name, BACKUP_SECRET_VOLUME));
+    let mut container = container(cluster, BACKUP, args, secret);
     container.ports = Some(vec![ContainerPort {
         name: Some(PORT_NAME.to_owned()),
         container_port: BACKUP_PORT,
@@ -68,7 +71,7 @@ pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
 }
 
 pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container> {
-    let (image, spec) = cluster.broker.restore.as_ref()?;
+    let spec = cluster.broker.restore.as_ref()?;
     let namespace = spec.namespace.as_ref().unwrap_or(&cluster.namespace);
     let mut args = vec![
         "restore-pod".to_owned(),
@@ -89,13 +92,8 @@ pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container
     }
     args.extend(spec.at.iter().map(|at| format!("--at={at}")));
     args.extend(spec.backup.iter().map(|name| format!("--name={name}")));
-    let resources = cluster
-        .broker
-        .backup
-        .as_ref()
-        .and_then(|(_, backup)| backup.resources.as_ref());
-    let secret = (spec.secret_name.as_deref()).map(|name| (name, RESTORE_SECRET_VOLUME));
-    let mut container = container(cluster, RESTORE, image, args, secret, resources);
+    let secret = (spec.secret_ref.as_ref()).map(|secret| (&*secret.name, RESTORE_SECRET_VOLUME));
+    let mut container = container(cluster, RESTORE, args, secret);
     // It runs at each start of the pod, also when nothing is left to restore and the Secret is
     // gone.
     for source in container.env_from.iter_mut().flatten() {
@@ -138,7 +136,7 @@ pub(super) fn restore_config_map(cluster: &ValidatedClusterSpec) -> Option<Confi
 /// The volumes that only these two containers use.
 pub(super) fn volumes(cluster: &ValidatedClusterSpec) -> Vec<Volume> {
     let mut volumes = Vec::new();
-    if let Some((_, restore)) = &cluster.broker.restore {
+    if let Some(restore) = &cluster.broker.restore {
         volumes.push(Volume {
             name: RESTORE.to_owned(),
             config_map: Some(ConfigMapVolumeSource {
@@ -150,13 +148,13 @@ pub(super) fn volumes(cluster: &ValidatedClusterSpec) -> Vec<Volume> {
         });
         volumes.extend(secret_volume(
             RESTORE_SECRET_VOLUME,
-            restore.secret_name.as_ref(),
+            restore.secret_ref.as_ref(),
         ));
     }
-    if let Some((_, backup)) = &cluster.broker.backup {
+    if let Some(backup) = &cluster.broker.backup {
         volumes.extend(secret_volume(
             BACKUP_SECRET_VOLUME,
-            backup.secret_name.as_ref(),
+            backup.secret_ref.as_ref(),
         ));
         volumes.extend(backup.drill.as_ref().map(drill_volume));
     }
@@ -164,11 +162,11 @@ pub(super) fn volumes(cluster: &ValidatedClusterSpec) -> Vec<Volume> {
 }
 
 /// It is optional, because a volume that cannot be mounted would keep the broker from starting.
-fn secret_volume(name: &str, secret: Option<&String>) -> Option<Volume> {
+fn secret_volume(name: &str, secret: Option<&SecretReference>) -> Option<Volume> {
     Some(Volume {
         name: name.to_owned(),
         secret: Some(SecretVolumeSource {
-            secret_name: Some(secret?.clone()),
+            secret_name: Some(secret?.name.clone()),
             optional: Some(true),
             ..SecretVolumeSource::default()
         }),
@@ -204,14 +202,23 @@ fn mount(volume: &str, path: &str, read_only: Option<bool>) -> VolumeMount {
     }
 }
 
+/// The resources of both containers.
+fn resources(cluster: &ValidatedClusterSpec) -> ResourceRequirements {
+    let backup = cluster.broker.backup.as_ref();
+    let limit = match backup.and_then(|backup| backup.drill.as_ref()) {
+        Some(_) => DRILL_MEMORY_LIMIT_MIB,
+        None => MEMORY_LIMIT_MIB,
+    };
+    (backup.and_then(|backup| backup.resources.clone()))
+        .unwrap_or_else(|| default_resources("20m", "64Mi", limit))
+}
+
 /// `secret`: the name of the Secret for the object store, and that of its volume.
 fn container(
     cluster: &ValidatedClusterSpec,
     name: &str,
-    image: &str,
     args: Vec<String>,
     secret: Option<(&str, &str)>,
-    resources: Option<&ResourceRequirements>,
 ) -> Container {
     let directory = secret.map(|_| EnvVar {
         name: SECRET_DIR_VARIABLE.to_owned(),
@@ -228,16 +235,12 @@ fn container(
     };
     Container {
         name: name.to_owned(),
-        image: Some(image.to_owned()),
+        image: Some(cluster.broker.tools_image.clone()),
         image_pull_policy: Some(cluster.pull_policy.as_str().to_owned()),
         args: Some(["backup".to_owned()].into_iter().chain(args).collect()),
         env: Some([pod_name()].into_iter().chain(directory).collect()),
         env_from: secret.map(|(name, _)| vec![variables(name)]),
-        resources: Some(
-            resources
-                .cloned()
-                .unwrap_or_else(|| requests("20m", "64Mi")),
-        ),
+        resources: Some(resources(cluster)),
         termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
         security_context: Some(container_security()),
         volume_mounts: Some(

@@ -14,6 +14,7 @@ use crate::validate::{ValidatedClusterSpec, ValidatedConsoleSpec};
 
 /// Seconds that the console has for its stop; it only closes connections.
 const GRACE_SECONDS: i64 = 10;
+const MEMORY_LIMIT_MIB: u64 = 256;
 /// Name of the port. Readers of metrics select ports by the name `http`, and the console has no
 /// metrics.
 pub(super) const PORT_NAME: &str = "console";
@@ -44,7 +45,7 @@ fn deployment(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) ->
         resources: console
             .resources
             .clone()
-            .unwrap_or_else(|| pod::requests("10m", "32Mi")),
+            .unwrap_or_else(|| pod::default_resources("10m", "32Mi", MEMORY_LIMIT_MIB)),
         overrides: &console.pod,
     });
     Deployment {
@@ -152,10 +153,10 @@ fn ingress_of(cluster: &ValidatedClusterSpec, spec: &api::ConsoleIngressSpec) ->
                 host: spec.host.clone(),
                 http: Some(HTTPIngressRuleValue { paths: vec![path] }),
             }]),
-            tls: spec.tls_secret_name.clone().map(|secret| {
+            tls: spec.tls_secret_ref.clone().map(|secret| {
                 vec![IngressTLS {
                     hosts: spec.host.clone().map(|host| vec![host]),
-                    secret_name: Some(secret),
+                    secret_name: Some(secret.name),
                 }]
             }),
             default_backend: None,
@@ -174,7 +175,7 @@ pub(crate) fn addresses(
     let path = console.ingress.as_ref().map(base_path).unwrap_or_default();
     let outside = console.ingress.as_ref().and_then(|ingress| {
         let host = ingress.host.as_ref()?;
-        let scheme = match ingress.tls_secret_name {
+        let scheme = match ingress.tls_secret_ref {
             Some(_) => "https",
             None => "http",
         };

@@ -2,15 +2,17 @@
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Affinity, Container, Pod, PodSpec};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::pod::{container_security, requests};
+use super::pod::{container_security, default_resources};
 use super::{BACKUP, LABEL_COMPONENT, LABEL_GROUP, RESTORE, config_hash, meta, names};
 use crate::validate::ValidatedClusterSpec;
 
 /// The value of [`LABEL_COMPONENT`] of these pods, and the beginning of their containers' names. No
 /// Service and no budget selects them.
 pub const IMAGE_CHECK: &str = "image-check";
+const MEMORY_LIMIT_MIB: u64 = 128;
 
 /// A pod with the placement and the permissions of a StatefulSet's pods. It lets the server and the
 /// program for backups print their versions. Its name changes with everything in it.
@@ -26,9 +28,10 @@ pub(crate) fn image_check_pod(cluster: &ValidatedClusterSpec, set: &StatefulSet)
         .chain(like.init_containers.iter().flatten());
     let has_tools = cluster.broker.backup.is_some() || cluster.broker.restore.is_some();
     let tools = others.find(|c| has_tools && [BACKUP, RESTORE].contains(&c.name.as_str()));
-    let mut resources = requests("10m", "32Mi");
-    // A ResourceQuota may want limits.
-    resources.limits = requests("500m", "128Mi").requests;
+    let mut resources = default_resources("10m", "32Mi", MEMORY_LIMIT_MIB);
+    // Users cannot set the resources of this pod, and their ResourceQuota may want a CPU limit.
+    let limits = resources.limits.get_or_insert_default();
+    limits.insert("cpu".to_owned(), Quantity("500m".to_owned()));
     let containers = like
         .containers
         .first()

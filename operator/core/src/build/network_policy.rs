@@ -25,9 +25,7 @@ const OPENSHIFT_DNS_PORT: i32 = 5353;
 /// Admits clients, the other pods of the cluster, the operator, and readers of metrics. Probes come
 /// from the node, which every policy admits.
 pub(super) fn build(cluster: &ValidatedClusterSpec) -> Option<NetworkPolicy> {
-    if !cluster.network_policy.enabled {
-        return None;
-    }
+    let spec = cluster.network_policy.as_ref()?;
     let pods = selector(&cluster.name, None, None);
     let members = NetworkPolicyPeer {
         pod_selector: Some(matching(pods.clone())),
@@ -54,7 +52,6 @@ pub(super) fn build(cluster: &ValidatedClusterSpec) -> Option<NetworkPolicy> {
     if cluster.broker.backup.is_some() {
         metrics_ports.push(BACKUP_PORT);
     }
-    let spec = &cluster.network_policy;
     // No peer means everybody.
     let admit = |peers: &[NetworkPolicyPeer], also: &[NetworkPolicyPeer], open: &[i32]| {
         NetworkPolicyIngressRule {

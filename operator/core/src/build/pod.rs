@@ -18,11 +18,14 @@ use super::{
     CLAIM, CONFIG_DIR, ClusterComponent, DATA_DIR, LABEL_ZONE, access, backup, console, labels,
     names, security, selector,
 };
-use crate::api::{self, AntiAffinity, ClusterMode};
+use crate::api::{self, AntiAffinity, ClusterMode, ZoneSpread};
 use crate::validate::ValidatedClusterSpec;
 
 /// Time limit for a start in seconds. After a crash, a large log has to be read again.
 const STARTUP_SECONDS: i32 = 3_600;
+
+/// Without a minimum, pods would count as evenly spread if all nodes are in one zone.
+const MIN_REQUIRED_ZONES: i32 = 2;
 
 /// The label in which Kubernetes gives the ordinal of a StatefulSet's pod.
 const LABEL_ORDINAL: &str = "apps.kubernetes.io/pod-index";
@@ -98,9 +101,16 @@ fn non_empty(map: BTreeMap<String, String>) -> Option<BTreeMap<String, String>> 
     Some(map).filter(|map| !map.is_empty())
 }
 
-/// Default resource requests. Without any, the scheduler would ignore the pod's needs.
-pub(super) fn requests(cpu: &str, memory: &str) -> ResourceRequirements {
+/// The resources of a container for which the spec has none. There is no CPU limit, because
+/// throttling delays heartbeats and elections.
+pub(super) fn default_resources(
+    cpu: &str,
+    memory: &str,
+    memory_limit_mib: u64,
+) -> ResourceRequirements {
+    let limit = Quantity(format!("{memory_limit_mib}Mi"));
     ResourceRequirements {
+        limits: Some(BTreeMap::from([("memory".to_owned(), limit)])),
         requests: Some(BTreeMap::from([
             ("cpu".to_owned(), Quantity(cpu.to_owned())),
             ("memory".to_owned(), Quantity(memory.to_owned())),
@@ -312,10 +322,17 @@ fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
 }
 
 fn default_spread(pod: &PodTemplateParams<'_>) -> Option<Vec<TopologySpreadConstraint>> {
+    let required = pod.overrides.zone_spread == ZoneSpread::Required;
     let one = TopologySpreadConstraint {
         max_skew: 1,
         topology_key: LABEL_ZONE.to_owned(),
-        when_unsatisfiable: "ScheduleAnyway".to_owned(),
+        when_unsatisfiable: if required {
+            "DoNotSchedule"
+        } else {
+            "ScheduleAnyway"
+        }
+        .to_owned(),
+        min_domains: required.then_some(MIN_REQUIRED_ZONES),
         label_selector: Some(LabelSelector {
             match_labels: Some(selector(&pod.cluster.name, Some(pod.component), pod.group)),
             ..LabelSelector::default()

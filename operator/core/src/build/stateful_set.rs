@@ -26,6 +26,19 @@ const NAME_SERVER_GRACE_SECONDS: i64 = 30;
 /// Seconds that a broker has to unregister and flush, after `shutdownGracePeriodMs` and
 /// `shutdownDrainMs`.
 const BROKER_GRACE_EXTRA_SECONDS: i64 = 10;
+const NAME_SERVER_MEMORY_LIMIT_MIB: u64 = 512;
+const MIN_BROKER_MEMORY_LIMIT_MIB: u64 = 1_024;
+/// A server's memory budget is a quarter of its limit (`docs/memory.md`).
+const MEMORY_LIMIT_PER_BUDGET: u64 = 4;
+
+/// The default limit, which also has room for a budget that the user has set.
+fn broker_memory_limit_mib(cluster: &ValidatedClusterSpec) -> u64 {
+    let budget = cluster.broker.config.get("memoryBudgetBytes");
+    let budget: u64 = budget
+        .and_then(|bytes| bytes.trim().parse().ok())
+        .unwrap_or(0);
+    (budget.div_ceil(1 << 20) * MEMORY_LIMIT_PER_BUDGET).max(MIN_BROKER_MEMORY_LIMIT_MIB)
+}
 
 /// The grace period of a broker's pod.
 fn broker_grace_seconds(cluster: &ValidatedClusterSpec) -> i64 {
@@ -65,7 +78,7 @@ pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
         resources: spec
             .resources
             .clone()
-            .unwrap_or_else(|| pod::requests("50m", "32Mi")),
+            .unwrap_or_else(|| pod::default_resources("50m", "32Mi", NAME_SERVER_MEMORY_LIMIT_MIB)),
         overrides: &spec.pod,
     });
     stateful_set(
@@ -100,10 +113,9 @@ pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet 
         image: &spec.image,
         ports: &ports,
         grace_seconds: broker_grace_seconds(cluster),
-        resources: spec
-            .resources
-            .clone()
-            .unwrap_or_else(|| pod::requests("100m", "128Mi")),
+        resources: spec.resources.clone().unwrap_or_else(|| {
+            pod::default_resources("100m", "128Mi", broker_memory_limit_mib(cluster))
+        }),
         overrides: &spec.pod,
     });
     let mut set = stateful_set(

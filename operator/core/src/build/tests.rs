@@ -1,4 +1,5 @@
 use k8s_openapi::Resource;
+use k8s_openapi::api::core::v1::{Container, PodSpec};
 use serde_json::{Value, json};
 
 use super::*;
@@ -519,7 +520,7 @@ fn what_users_add_to_pods_and_objects() {
 
 #[test]
 fn a_sidecar_of_each_broker_makes_the_backups() {
-    let backup = json!({"to": "s3://backups/shop", "keep": "7d", "secretName": "s3"});
+    let backup = json!({"to": "s3://backups/shop", "keep": "7d", "secretRef": {"name": "s3"}});
     let objects = built(json!({"mode": "2m-2s-sync", "broker": {"backup": backup}}));
     let containers = |set: usize| {
         let spec = objects.stateful_sets[set].spec.as_ref().unwrap();
@@ -555,8 +556,7 @@ fn every_mount_of_the_containers_for_backups_has_its_volume() {
         (json!({}), "emptyDir"),
         (json!({"volumeSize": "1Gi"}), "ephemeral"),
     ] {
-        let backup =
-            json!({"to": "s3://b", "secretName": "s3", "restoreWhenEmpty": true, "drill": drill});
+        let backup = json!({"to": "s3://b", "secretRef": {"name": "s3"}, "restoreWhenEmpty": true, "drill": drill});
         let objects = built(json!({"mode": "2m-2s-sync", "broker": {"backup": backup}}));
         let pod = objects.stateful_sets[1]
             .spec
@@ -585,8 +585,10 @@ fn every_mount_of_the_containers_for_backups_has_its_volume() {
 
 #[test]
 fn brokers_of_a_new_cluster_begin_with_a_backup() {
-    let restore = json!({"from": "s3://backups/shop", "cluster": "old", "at": "2026-01-31T12:00:00Z", "secretName": "s3"});
-    let of = |mode: &str| built(json!({"mode": mode, "broker": {"restore": restore, "groups": 3}}));
+    let restore = json!({"from": "s3://backups/shop", "cluster": "old", "at": "2026-01-31T12:00:00Z", "secretRef": {"name": "s3"}});
+    let of = |mode: &str| {
+        built(json!({"mode": mode, "bootstrap": {"restore": restore}, "broker": {"groups": 3}}))
+    };
     let objects = of("2m-2s-sync");
     let init = |objects: &DesiredKubeObjects, set: usize| {
         let spec = objects.stateful_sets[set].spec.as_ref().unwrap();
@@ -631,7 +633,7 @@ fn brokers_of_a_new_cluster_begin_with_a_backup() {
 #[test]
 fn a_network_policy_admits_clients_members_the_operator_and_metrics() {
     let policy = |clients: Value| {
-        let policy = json!({"enabled": true, "clients": clients});
+        let policy = json!({"clients": clients});
         let objects = built(json!({"mode": "dledger", "networkPolicy": policy}));
         serde_json::to_value(&objects.network_policies[0].spec).unwrap()
     };
@@ -670,7 +672,7 @@ fn a_network_policy_admits_clients_members_the_operator_and_metrics() {
 #[test]
 fn console_and_metrics_have_their_own_peers() {
     let peer = |app: &str| json!({"podSelector": {"matchLabels": {"app": app}}});
-    let policy = json!({"enabled": true, "clients": [peer("shop")], "consoleClients": [peer("proxy")], "metricsClients": [peer("prometheus")]});
+    let policy = json!({"clients": [peer("shop")], "consoleClients": [peer("proxy")], "metricsClients": [peer("prometheus")]});
     let objects = built(
         json!({"mode": "dledger", "networkPolicy": policy, "console": {}, "broker": {"backup": {"to": "s3://b"}}}),
     );
@@ -700,7 +702,7 @@ fn console_and_metrics_have_their_own_peers() {
 #[test]
 fn egress_is_allowed_to_members_dns_and_what_the_user_adds() {
     let s3 = json!({"to": [{"ipBlock": {"cidr": "192.0.2.0/24"}}]});
-    let policy = json!({"enabled": true, "egress": {"additionalRules": [s3]}});
+    let policy = json!({"egress": {"additionalRules": [s3]}});
     let objects = built(json!({"mode": "dledger", "networkPolicy": policy}));
     let policy = serde_json::to_value(&objects.network_policies[0].spec).unwrap();
     assert_eq!(policy["policyTypes"], json!(["Ingress", "Egress"]));
@@ -723,8 +725,10 @@ fn pods_take_what_platforms_add() {
         "volumeMounts": [{"name": "vault", "mountPath": "/database"}],
     });
     let labels = json!({"app.kubernetes.io/part-of": "shop"});
-    let broker = json!({"pod": pod, "restore": {"from": "s3://b"}});
-    let objects = built(json!({"mode": "single-master", "labels": labels, "broker": broker}));
+    let bootstrap = json!({"restore": {"from": "s3://b"}});
+    let objects = built(
+        json!({"mode": "single-master", "labels": labels, "broker": {"pod": pod}, "bootstrap": bootstrap}),
+    );
     let set = serde_json::to_value(&objects.stateful_sets[1].spec).unwrap();
     let (meta, spec) = (&set["template"]["metadata"], &set["template"]["spec"]);
     assert_eq!(meta["labels"]["app.kubernetes.io/part-of"], "shop");
@@ -801,7 +805,7 @@ fn a_console_has_a_deployment_a_service_and_an_ingress_if_it_is_asked_for() {
 
     let open = with(json!({
         "allowChanges": true,
-        "ingress": {"host": "mq.example.org", "path": "/console/", "className": "nginx", "tlsSecretName": "mq", "annotations": {"a": "b"}},
+        "ingress": {"host": "mq.example.org", "path": "/console/", "className": "nginx", "tlsSecretRef": {"name": "mq"}, "annotations": {"a": "b"}},
     }));
     assert_eq!(new(&open).last().unwrap(), "Ingress demo-console");
     let args = container(&open)["args"].clone();
@@ -828,7 +832,7 @@ fn a_console_has_a_deployment_a_service_and_an_ingress_if_it_is_asked_for() {
         built(json!({"mode": "multi-master"})).stateful_sets
     );
     assert_eq!(open.stateful_sets, plain.stateful_sets);
-    let policy = json!({"mode": "dledger", "networkPolicy": {"enabled": true}, "console": {}});
+    let policy = json!({"mode": "dledger", "networkPolicy": {}, "console": {}});
     let policy = serde_json::to_value(&built(policy).network_policies[0].spec).unwrap();
     assert_eq!(policy["ingress"][3]["ports"][0]["port"], 8090);
 }
@@ -837,8 +841,7 @@ fn a_console_has_a_deployment_a_service_and_an_ingress_if_it_is_asked_for() {
 #[test]
 fn grpc_clients_outside_have_a_port_of_their_own() {
     let with = |access: Value| {
-        let spec =
-            json!({"mode": "single-master", "access": access, "networkPolicy": {"enabled": true}});
+        let spec = json!({"mode": "single-master", "access": access, "networkPolicy": {}});
         let objects = built(spec);
         let conf = objects.config_of("demo-broker-0-0").unwrap();
         assert!(conf.contains("\nexternalGrpcServerPort=8082\n"), "{conf}");
@@ -905,5 +908,98 @@ fn a_console_has_a_client_certificate_if_it_may_change_the_cluster() {
             pod.to_string().contains("ROCKETCTL_TLS_DIR"),
             !expected.is_null()
         );
+    }
+}
+
+/// All pods of a cluster, with those that check its images.
+fn pod_specs(spec: Value) -> Vec<PodSpec> {
+    let cluster = cluster(spec);
+    let objects = build(&cluster);
+    let checks = (objects.stateful_sets.iter()).map(|set| image_check_pod(&cluster, set).spec);
+    let servers = (objects.stateful_sets.iter()).map(|set| set.spec.clone()?.template.spec);
+    let console = (objects.deployments.iter()).map(|one| one.spec.clone()?.template.spec);
+    servers.chain(console).chain(checks).flatten().collect()
+}
+
+/// The containers of a cluster that has all kinds of them.
+fn all_containers(image: Value) -> Vec<Container> {
+    let broker = json!({"backup": {"to": "s3://b", "restoreWhenEmpty": true}});
+    let pods =
+        pod_specs(json!({"mode": "dledger", "console": {}, "broker": broker, "image": image}));
+    let of = |pod: PodSpec| [pod.containers, pod.init_containers.unwrap_or_default()].concat();
+    pods.into_iter().flat_map(of).collect()
+}
+
+#[test]
+fn every_container_has_what_a_quota_asks_for() {
+    let containers = all_containers(Value::Null);
+    assert_eq!(containers.len(), 8);
+    for container in containers {
+        for field in ["/requests/cpu", "/requests/memory", "/limits/memory"] {
+            let is_set = json!(container.resources).pointer(field).is_some();
+            assert!(is_set, "{} has no {field}", container.name);
+        }
+    }
+}
+
+#[test]
+fn the_default_memory_limit_of_a_broker_fits_its_budget() {
+    for (broker, expected) in [
+        (json!({}), json!("1024Mi")),
+        (
+            json!({"config": {"memoryBudgetBytes": 1 << 20}}),
+            json!("1024Mi"),
+        ),
+        (
+            json!({"config": {"memoryBudgetBytes": 1 << 30}}),
+            json!("4096Mi"),
+        ),
+        (
+            json!({"resources": {"requests": {"memory": "2Gi"}}}),
+            Value::Null,
+        ),
+    ] {
+        let pod = &pod_specs(json!({"mode": "single-master", "broker": broker}))[1];
+        assert_eq!(
+            json!(pod.containers[0].resources)["limits"]["memory"],
+            expected
+        );
+    }
+}
+
+#[test]
+fn every_container_runs_the_digest_of_its_image() {
+    let digests = json!({"nameServer": "sha256:1", "broker": "sha256:2", "tools": "sha256:3"});
+    let containers = all_containers(json!({"tag": "7", "digests": digests}));
+    assert_eq!(
+        Vec::from_iter(BTreeSet::from_iter(
+            containers.into_iter().flat_map(|c| c.image)
+        )),
+        [
+            "rocketcluster/mqbroker:7@sha256:2",
+            "rocketcluster/mqnamesrv:7@sha256:1",
+            "rocketcluster/rocketctl:7@sha256:3",
+        ]
+    );
+}
+
+#[test]
+fn zones_can_be_required() {
+    let pods = pod_specs(json!({"mode": "dledger", "broker": {"pod": {"zoneSpread": "Required"}}}));
+    let spread = |at: usize| {
+        let constraint = &pods[at].topology_spread_constraints.as_ref().unwrap()[0];
+        (
+            constraint.when_unsatisfiable.as_str(),
+            constraint.min_domains,
+        )
+    };
+    assert_eq!(spread(0), ("ScheduleAnyway", None));
+    assert_eq!(spread(1), ("DoNotSchedule", Some(2)));
+}
+
+#[test]
+fn tls_is_enforced_by_default() {
+    for pod in &pod_specs(json!({"mode": "dledger", "security": {"tls": {}}}))[..2] {
+        assert!(tls_of(pod).unwrap().enforces());
     }
 }

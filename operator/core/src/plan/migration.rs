@@ -20,7 +20,7 @@ use super::{
     ObservedCluster, OutdatedPod, PodRestart, RejectedSpecChange, ReplicationStatus,
     target_revision,
 };
-use crate::api::{MigrationSpec, MigrationStatus, MigrationStep};
+use crate::api::{DurationSpec, MigrationSpec, MigrationStatus, MigrationStep};
 use crate::build::migration::noted_stage;
 use crate::build::{PERM_READ_ONLY, PERMISSION};
 use crate::names;
@@ -34,7 +34,7 @@ const ID: &str = "brokerId";
 const ROLE: &str = "brokerRole";
 const SLAVE: &str = "SLAVE";
 /// Clients ask for routes every 30 s.
-const DEFAULT_DRAIN_SECONDS: i32 = 35;
+const DEFAULT_DRAIN_SECONDS: i64 = 35;
 
 /// The Apache broker that is, or was, the master of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -118,7 +118,7 @@ pub fn recall(
     Some(RejectedSpecChange {
         reason: "MigrationNotFinished",
         message: format!(
-            "{} has not taken over from its old master, so nothing is changed: put spec.broker.migration back, or delete this RocketCluster",
+            "{} has not taken over from its old master, so nothing is changed: put spec.bootstrap.migration back, or delete this RocketCluster",
             cluster.broker.name(group)
         ),
     })
@@ -278,7 +278,22 @@ impl GroupMigrationPlanner<'_> {
                     ),
                 )
             },
-            (MigrationStage::Following, source) => self.follow(source, is_wanted),
+            (MigrationStage::Created, source) if is_wanted => {
+                let follows = self.follow(source, false);
+                let message = format!(
+                    "the group is newer than its entry in spec.bootstrap.migration.takeOver: to take over from the old master, remove {} there and add it again",
+                    self.name
+                );
+                GroupMigrationStep {
+                    stage,
+                    message,
+                    waits: true,
+                    ..follows
+                }
+            }
+            (MigrationStage::Created | MigrationStage::Following, source) => {
+                self.follow(source, is_wanted)
+            }
             (MigrationStage::Closing { .. }, Err(why)) => {
                 GroupMigrationStep::taking_over(stage, why)
             }
@@ -316,7 +331,7 @@ impl GroupMigrationPlanner<'_> {
         };
         if !is_wanted {
             let message = format!(
-                "{} follows {}; it takes over when spec.broker.migration.takeOver names it",
+                "{} follows {}; it takes over when spec.bootstrap.migration.takeOver names it",
                 self.pod, source.address
             );
             return stays(MigrationStep::InSync, message);
@@ -357,7 +372,12 @@ impl GroupMigrationPlanner<'_> {
                 .setting(source, keys);
         }
         if !source.is_closed() {
-            if now - since < i64::from(self.spec.drain_seconds.unwrap_or(default)) {
+            if now - since
+                < self
+                    .spec
+                    .drain_period
+                    .map_or(default, DurationSpec::as_secs)
+            {
                 return closing(since, "producers move to other groups");
             }
             return match self.check(GatedStep::CloseSource(self.group)) {

@@ -97,6 +97,8 @@ struct Rollback {
 #[serde(rename_all = "camelCase")]
 struct PodSettings {
     image: String,
+    /// Of the brokers, for their backups.
+    tools_image: Option<String>,
     /// Without keys that running brokers take.
     config: BTreeMap<String, String>,
     shutdown_drain_ms: Option<u32>,
@@ -157,6 +159,7 @@ impl PodSettings {
         ];
         Self {
             image: image.clone(),
+            tools_image: is_broker.then(|| broker.tools_image.clone()),
             shutdown_drain_ms: is_broker.then_some(broker.shutdown_drain_ms),
             resources: resources.clone(),
             pod: pod.clone(),
@@ -179,11 +182,8 @@ impl PodSettings {
         }
         mark(&mut cluster.asked.broker);
         let broker = &mut cluster.broker;
-        let backup = broker.backup.iter_mut().map(|(image, _)| image);
-        for image in backup.chain(broker.restore.iter_mut().map(|(image, _)| image)) {
-            if let Some((repository, tag)) = self.image.rsplit_once("/mqbroker:") {
-                *image = format!("{repository}/rocketctl:{tag}");
-            }
+        if let Some(image) = self.tools_image {
+            broker.tools_image = image;
         }
         broker.config.retain(|key, _| keys::is_dynamic(key));
         broker.config.extend(self.config);

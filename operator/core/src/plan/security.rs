@@ -206,7 +206,7 @@ mod tests {
                 format!("{own} true Enforcing")
             );
         }
-        let permissive = with(json!({}));
+        let permissive = with(json!({"mode": "Permissive"}));
         assert_eq!(
             roll(&permissive, &mut observed),
             format!("{own} true Permissive")
@@ -245,8 +245,8 @@ mod tests {
 
     #[test]
     fn no_step_to_another_secret_is_weaker_than_the_spec() {
-        let specs = [None, Some("a"), Some("z")]
-            .map(|name| with(json!({"mode": "Enforcing", "secretName": name})));
+        let specs = [Value::Null, json!({"name": "a"}), json!({"name": "z"})]
+            .map(|secret| with(json!({"mode": "Enforcing", "secretRef": secret})));
         for (from, to) in [(0, 1), (1, 0), (1, 2)] {
             let mut observed = healthy(&specs[from]);
             let pods = observed.pods.len();
@@ -288,8 +288,10 @@ mod tests {
     #[test]
     fn brokers_know_a_new_password_before_one_signs_with_it() {
         let with = |number: i32| {
-            let authentication = json!({"brokersPassword": number});
-            cluster(json!({"mode": "2m-2s-async", "security": {"authentication": authentication}}))
+            let renewal = json!({"generation": number});
+            cluster(
+                json!({"mode": "2m-2s-async", "security": {"authentication": {}, "brokersPasswordRenewal": renewal}}),
+            )
         };
         let mut observed = healthy(&with(1));
         let mut steps = |wanted: i32| {

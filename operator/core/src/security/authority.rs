@@ -5,7 +5,7 @@
 //! they run. A key with an empty value counts as absent.
 
 use super::{CA_CERTIFICATE, CERTIFICATE, PRIVATE_KEY, SecretData, generate_ca, value};
-use crate::api::RenewalSpec;
+use crate::api::{DurationSpec, RenewalSpec};
 
 /// The CA that is trusted and does not sign yet.
 const NEXT_CERTIFICATE: &str = "next.crt";
@@ -17,8 +17,8 @@ const GENERATION: &str = "generation";
 /// The time of the last step, in seconds since 1970.
 const STEP_TIME: &str = "step-time";
 
-/// Time between two steps unless the spec names one: 30 days.
-const DEFAULT_OVERLAP_SECONDS: i32 = 30 * 86_400;
+/// Time between two steps unless the spec names one.
+const DEFAULT_OVERLAP: DurationSpec = DurationSpec::from_days(30);
 /// A renewal begins this long before the CA expires, so no certificate outlives its CA.
 const RENEW_BEFORE_SECONDS: i64 = 365 * 86_400;
 
@@ -38,8 +38,8 @@ impl CaRenewalStep {
     /// seconds since 1970.
     pub fn next(authority: &SecretData, expires: i64, spec: RenewalSpec) -> (Self, i64) {
         let number = |key| value(authority, key).parse::<i64>().ok();
-        let overlap = spec.overlap_seconds.unwrap_or(DEFAULT_OVERLAP_SECONDS);
-        let overlap_ends = number(STEP_TIME).unwrap_or(0) + i64::from(overlap);
+        let overlap = spec.overlap.unwrap_or(DEFAULT_OVERLAP);
+        let overlap_ends = number(STEP_TIME).unwrap_or(0) + overlap.as_secs();
         if !value(authority, NEXT_CERTIFICATE).is_empty() {
             (Self::SignWithNew, overlap_ends.min(expires))
         } else if !value(authority, PREVIOUS_CERTIFICATE).is_empty() {
@@ -194,7 +194,7 @@ mod tests {
     fn a_request_counts_once_and_no_overlap_outlasts_the_ca() {
         let spec = |generation| RenewalSpec {
             generation,
-            overlap_seconds: None,
+            overlap: None,
         };
         let authority = generate("demo", spec(2), 0).unwrap();
         let is_asked =

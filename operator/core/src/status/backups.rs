@@ -53,7 +53,7 @@ pub(super) fn has_begun(
 }
 
 /// When a broker was last filled from a backup. Sidecars report that. A cluster with
-/// `broker.restore` may have none, so there it is the time at which it has begun.
+/// `bootstrap.restore` may have none, so there it is the time at which it has begun.
 pub(super) fn restored_at(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -92,7 +92,7 @@ pub(super) fn restore_drill(
     observed: &ObservedCluster,
     previous: Option<&RocketClusterStatus>,
 ) -> Option<RestoreDrillStatus> {
-    cluster.broker.backup.as_ref()?.1.drill.as_ref()?;
+    cluster.broker.backup.as_ref()?.drill.as_ref()?;
     let drills =
         || reports(observed).filter_map(|(pod, report)| Some((pod, report.drill.as_ref()?)));
     let Some(oldest) = drills().map(|(_, drill)| drill.time).min() else {
@@ -146,8 +146,10 @@ mod tests {
         day: i64,
     ) -> RocketClusterStatus {
         let security = json!({"authentication": {}, "tls": {"mode": "Enforcing"}});
-        let cluster =
-            cluster(json!({"mode": "multi-master", "broker": broker, "security": security}));
+        let bootstrap = json!({"restore": broker["restore"]});
+        let cluster = cluster(
+            json!({"mode": "multi-master", "broker": broker, "bootstrap": bootstrap, "security": security}),
+        );
         let mut observed = healthy(&cluster);
         let brokers = observed
             .pods

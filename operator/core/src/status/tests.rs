@@ -496,7 +496,7 @@ fn a_console_is_told_and_does_not_decide_whether_the_cluster_is_ready() {
 
 #[test]
 fn a_cluster_begins_with_a_backup_only_once() {
-    let spec = json!({"mode": "multi-master", "broker": {"restore": {"from": "s3://b"}}});
+    let spec = json!({"mode": "multi-master", "bootstrap": {"restore": {"from": "s3://b"}}});
     let mut cluster = fixtures::cluster(spec);
     let (up, mut down) = (healthy(&cluster), healthy(&cluster));
     down.pods.retain(|pod| pod.name != "demo-broker-1-0");

@@ -8,10 +8,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::DesiredMetadata;
 use super::patch::MetadataPatch;
-use crate::api::{MAX_RENEWAL_GENERATION, RenewalSpec, UserCredentialsStatus};
+use crate::api::{DurationSpec, MAX_RENEWAL_GENERATION, RenewalSpec, UserCredentialsStatus};
 
-/// How long the previous password stays valid unless the spec says so: 7 days.
-const DEFAULT_OVERLAP_SECONDS: i32 = 7 * 86_400;
+/// How long the previous password stays valid unless the spec says so.
+const DEFAULT_OVERLAP: DurationSpec = DurationSpec::from_days(7);
 
 /// What a `RocketUser` asks of its Secret.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,8 +27,7 @@ impl UserSecretOptions {
     }
 
     fn overlap_seconds(self) -> i64 {
-        let asked = self.renewal.overlap_seconds;
-        asked.unwrap_or(DEFAULT_OVERLAP_SECONDS).into()
+        self.renewal.overlap.unwrap_or(DEFAULT_OVERLAP).as_secs()
     }
 }
 

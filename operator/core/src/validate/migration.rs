@@ -1,4 +1,4 @@
-//! `spec.broker.names` and `spec.broker.migration`, and how far a cluster has moved in.
+//! `spec.broker.names` and `spec.bootstrap.migration`, and how far a cluster has moved in.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,8 +14,11 @@ const SLAVE_ID_OFFSET: i64 = 100;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum MigrationStage {
-    /// All its brokers are slaves of the old master, which is as its owner has configured it.
+    /// Like [`Self::Following`], but `takeOver` has named the group ever since it was created. Such
+    /// an entry may have been written for an earlier cluster, and does not count.
     #[default]
+    Created,
+    /// All its brokers are slaves of the old master, which is as its owner has configured it.
     Following,
     /// The same, but the operator may have changed the old master.
     Closing {
@@ -28,7 +31,7 @@ pub enum MigrationStage {
     TakenOver,
 }
 
-/// `spec.broker.migration`, with the stages.
+/// `spec.bootstrap.migration`, with the stages.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MigrationSettings {
     pub spec: MigrationSpec,
@@ -99,12 +102,17 @@ fn check_names(
 }
 
 pub(super) fn check(spec: &RocketClusterSpec, groups: i32, problems: &mut SpecFieldErrors) {
-    const PATH: &str = "spec.broker.migration";
+    const PATH: &str = "spec.bootstrap.migration";
     let broker = &spec.broker;
     let names = check_names(broker, groups, problems);
-    let Some(migration) = &broker.migration else {
+    let Some(migration) = spec.migration() else {
         return;
     };
+    problems.duration(
+        &format!("{PATH}.drainPeriod"),
+        migration.drain_period,
+        MigrationSpec::DRAIN_PERIOD,
+    );
     if spec.mode == ClusterMode::DLedger {
         problems.add(
             PATH,
@@ -126,10 +134,10 @@ pub(super) fn check(spec: &RocketClusterSpec, groups: i32, problems: &mut SpecFi
             );
         }
     }
-    if broker.restore.is_some() {
+    if spec.restore().is_some() {
         problems.add(
             PATH,
-            "a cluster begins either with it or with spec.broker.restore",
+            "a cluster begins either with it or with spec.bootstrap.restore",
         );
     }
     for name in migration
@@ -153,10 +161,11 @@ mod tests {
     use crate::api::RocketCluster;
     use crate::validate::{OperatorDefaults, validate};
 
-    fn object(mode: &str, broker: Value) -> RocketCluster {
+    fn object(mode: &str, mut broker: Value) -> RocketCluster {
+        let bootstrap = json!({"migration": broker["migration"].take()});
         let metadata = json!({"name": "demo"});
         serde_json::from_value(
-            json!({"metadata": metadata, "spec": {"mode": mode, "broker": broker}}),
+            json!({"metadata": metadata, "spec": {"mode": mode, "broker": broker, "bootstrap": bootstrap}}),
         )
         .unwrap()
     }

@@ -15,7 +15,7 @@ pub struct SecuritySettings {
     pub requires_client_certificates: bool,
 }
 
-/// The passwords for requests of brokers to each other, as numbers (`brokersPassword` of the spec).
+/// The passwords for requests of brokers to each other, as numbers (`brokersPasswordRenewal`).
 /// Each number has a user of its own, because a user has only one password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PasswordRotation {
@@ -65,17 +65,10 @@ impl SecuritySettings {
         let tls = spec.tls.as_ref();
         Self {
             authentication: spec.authentication.as_ref().map(|asked| asked.mode),
-            signs: spec
-                .authentication
-                .as_ref()
-                .map_or(PasswordRotation::default(), |asked| {
-                    PasswordRotation::only(asked.brokers_password)
-                }),
+            signs: PasswordRotation::only(spec.brokers_password()),
             tls: tls.map(|asked| ValidatedTlsSpec {
-                secret: asked
-                    .secret_name
-                    .clone()
-                    .unwrap_or_else(|| names::tls_secret(cluster)),
+                secret: (asked.secret_ref.clone())
+                    .map_or_else(|| names::tls_secret(cluster), |secret| secret.name),
                 extra_ca: None,
                 checks: true,
                 mode: asked.mode,

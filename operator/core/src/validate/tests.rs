@@ -66,7 +66,7 @@ fn what_is_right_passes_both() {
         json!({"mode": "single-master", "image": {"repository": "localhost:5000/rocket/cluster", "tag": "1.2.3-rc.1"}}),
         json!({"mode": "single-master", "console": {}}),
         json!({"mode": "single-master", "console": {"allowChanges": true, "pod": {"env": [{"name": "ROCKETMQ_ACCESS_KEY", "value": "x"}]},
-            "ingress": {"host": "*.mq.example.org", "path": "/a/mq-1/", "className": "nginx", "tlsSecretName": "mq.example.org"}}}),
+            "ingress": {"host": "*.mq.example.org", "path": "/a/mq-1/", "className": "nginx", "tlsSecretRef": {"name": "mq.example.org"}}}}),
         json!({"mode": "single-master", "broker": {"pod": {
             "volumes": [{"name": "certs", "secret": {"secretName": "x"}}],
             "volumeMounts": [{"name": "certs", "mountPath": "/certs", "readOnly": true}],
@@ -404,7 +404,7 @@ fn everything_wrong_is_told_at_once() {
     let invalid = validate(
         &cluster(json!({
             "mode": "single-master",
-            "console": {"pod": {"antiAffinity": "Required"}, "ingress": {"className": "Nginx", "tlsSecretName": "a b", "annotations": {"rocketcluster.io/x": "y"}}},
+            "console": {"pod": {"antiAffinity": "Required"}, "ingress": {"className": "Nginx", "tlsSecretRef": {"name": "a b"}, "annotations": {"rocketcluster.io/x": "y"}}},
             "broker": {"groups": 2, "config": {"brokerId": 1}, "pod": {"env": [{"name": "ROCKETMQ_LISTEN_PORT", "value": "1"}], "labels": {"rocketcluster.io/group": "7"}}},
         })),
         &OperatorDefaults::default(),
@@ -420,7 +420,7 @@ fn everything_wrong_is_told_at_once() {
             "spec.broker.pod.env",
             "spec.console.pod.antiAffinity",
             "spec.console.ingress.className",
-            "spec.console.ingress.tlsSecretName",
+            "spec.console.ingress.tlsSecretRef.name",
             "spec.console.ingress.annotations",
         ]
     );
@@ -487,7 +487,7 @@ fn sizes() {
 fn what_is_asked_of_pods_and_windows_must_exist() {
     let spec = |mode: &str, fenced: &str, zone: &str| {
         cluster(json!({"mode": mode, "broker": {"fenced": [fenced]},
-            "updates": {"maintenanceWindows": [{"start": "02:00", "hours": 1, "timeZone": zone}]}}))
+            "updates": {"maintenanceWindows": [{"start": "02:00", "duration": "1h", "timeZone": zone}]}}))
     };
     let right = spec("2m-2s-async", "demo-broker-1-1", "America/New_York");
     assert_eq!(problems(&right), "");
@@ -528,7 +528,7 @@ fn the_sidecar_of_backups_has_its_name_for_itself() {
 #[test]
 fn a_restore_needs_a_new_cluster_and_a_time() {
     let with = |mode: &str, restore: serde_json::Value| {
-        cluster(json!({"mode": mode, "broker": {"restore": restore}}))
+        cluster(json!({"mode": mode, "bootstrap": {"restore": restore}}))
     };
     let sound = json!({"from": "s3://b", "at": "2026-01-31T12:00:00+01:00"});
     for mode in ["2m-2s-sync", "dledger"] {
@@ -630,15 +630,15 @@ fn what_platforms_add_must_not_collide_with_the_operator() {
             "initContainers: there is another container x",
         ),
         (
-            json!({"broker": {"restore": {"from": "s3://b"}, "pod": {"initContainers": init("restore")}}}),
-            "initContainers: with spec.broker.restore",
+            json!({"bootstrap": {"restore": {"from": "s3://b"}}, "broker": {"pod": {"initContainers": init("restore")}}}),
+            "initContainers: with spec.bootstrap.restore",
         ),
         (
             json!({"access": {"type": "NodePort", "host": "mq", "firstPort": 30000, "grpcBootstrapPort": 30005}}),
             "choose one below firstPort",
         ),
         (
-            json!({"networkPolicy": {"enabled": true, "egress": {}}, "broker": {"backup": {"to": "s3://b"}}}),
+            json!({"networkPolicy": {"egress": {}}, "broker": {"backup": {"to": "s3://b"}}}),
             "reach the object store",
         ),
     ] {
@@ -646,5 +646,58 @@ fn what_platforms_add_must_not_collide_with_the_operator() {
         let cluster = RocketCluster::new("demo", serde_json::from_value(spec).unwrap());
         let problems = validate(&cluster, &OperatorDefaults::default()).unwrap_err();
         assert!(problems.to_string().contains(says), "{problems}");
+    }
+}
+
+#[test]
+fn both_hold_durations_to_their_ranges() {
+    let window = r#""updates": {"maintenanceWindows": [{"start": "02:00", "duration": X}]}"#;
+    let overlap = r#""security": {"caRenewal": {"overlap": X}}"#;
+    let drain = r#""bootstrap": {"migration": {"nameServers": ["old:1"], "drainPeriod": X}}"#;
+    let backup = |field: &str| format!(r#""broker": {{"backup": {{"to": "s3://b", {field}}}}}"#);
+    let (every, keep) = (backup(r#""every": X"#), backup(r#""keep": X"#));
+    let drill = backup(r#""drill": {"every": X}"#);
+    for (field, right, wrong, range) in [
+        (
+            window,
+            ["60m", "1d"],
+            &["3599s", "25h"][..],
+            "from 1h to 24h",
+        ),
+        (overlap, ["0s", "2160h"], &["91d"], "from 0s to 90d"),
+        (drain, ["0s", "4m"], &["241s"], "from 0s to 240s"),
+        (&every, ["1s", "9999999d"], &["0m"], "at least 1s"),
+        (&keep, ["1s", "7d"], &["0d"], "at least 1s"),
+        (&drill, ["1s", "7d"], &["0s"], "at least 1s"),
+    ] {
+        let verdicts = |value: &str| {
+            let field = field.replace('X', &format!("{value:?}"));
+            let spec = format!(r#"{{"mode": "multi-master", {field}}}"#);
+            let cluster = cluster(spec.parse().unwrap());
+            [cel(&cluster), problems(&cluster)]
+        };
+        for value in right {
+            assert_eq!(verdicts(value), ["", ""], "{field}: {value}");
+        }
+        for verdict in wrong.iter().flat_map(|value| verdicts(value)) {
+            assert!(
+                verdict.contains(&format!("must be {range}")),
+                "{field}: {verdict}"
+            );
+        }
+    }
+}
+
+#[test]
+fn both_refuse_fields_that_exclude_each_other() {
+    let bootstrap = json!({"restore": {"from": "s3://b"}, "migration": {"nameServers": ["old:1"]}});
+    let pod = json!({"zoneSpread": "Required", "topologySpreadConstraints": []});
+    for spec in [
+        json!({"mode": "multi-master", "bootstrap": bootstrap}),
+        json!({"mode": "multi-master", "broker": {"pod": pod}}),
+    ] {
+        let cluster = cluster(spec);
+        assert!(cel(&cluster).contains("only one of"), "{cluster:?}");
+        assert_ne!(problems(&cluster), "");
     }
 }

@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt, future};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, Preconditions};
-use kube::core::DeserializeGuard;
 use kube::runtime::controller::{Action, Config};
 use kube::{Api, ResourceExt};
 use operator_core::api::{BackupPhase, RocketBackup, RocketBackupStatus, RocketCluster};
@@ -19,6 +18,7 @@ use operator_executor::backup_agent::{BackupAgentClient, BackupAgentRequest};
 use tokio_util::sync::CancellationToken;
 
 use super::status::{now, patch};
+use super::unreadable::{self, DeserializeGuard};
 use super::{DEBOUNCE, new_controller, retry, run_per_namespace};
 use crate::controller::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt, is_not_found};
@@ -96,9 +96,15 @@ pub async fn reconcile(
     object: Arc<RocketBackupParseResult>,
     shared: Arc<BackupReconcileContext>,
 ) -> Result<Action, Error> {
-    // An older definition accepted it. Nobody can save anything for it.
-    let Ok(backup) = &object.0 else {
-        return Ok(Action::await_change());
+    let backup = match &object.0 {
+        Ok(backup) => backup,
+        Err(backup) => {
+            // The status of a complete backup is not written again, so the report would stay.
+            if backup.status["phase"] != serde_json::json!(BackupPhase::Completed) {
+                unreadable::report(&shared.context, &object).await;
+            }
+            return Ok(Action::await_change());
+        }
     };
     let next = reconcile_backup(backup, &shared).await?;
     let (namespace, name) = (backup.namespace().unwrap_or_default(), backup.name_any());

@@ -63,6 +63,12 @@ async fn a_backup_is_complete_when_each_master_has_saved_its_store_and_goes_when
         let object = fake.get("rocketbackups", "before");
         object.map_or(Value::Null, |object| object["status"].clone())
     };
+    fake.edit("rocketbackups", "before", |o| o["spec"]["newer"] = json!(1));
+    let status = step().await.to_string();
+    assert!(status.contains("spec.newer: unknown field"), "{status}");
+    fake.edit("rocketbackups", "before", |o| {
+        o["spec"]["newer"] = Value::Null
+    });
     let status = step().await;
     let message = status["conditions"][0]["message"].as_str().unwrap();
     assert!(message.contains("no RocketCluster demo"), "{message}");

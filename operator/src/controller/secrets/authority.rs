@@ -1,6 +1,8 @@
 //! The operator's own CA and the servers' certificate. The steps of a renewal are decided in
 //! [`operator_core::security::authority`].
 
+use std::sync::atomic::Ordering;
+
 use kube::runtime::events::EventType;
 use operator_core::api::RenewalSpec;
 use operator_core::names;
@@ -31,7 +33,7 @@ pub(in crate::controller) fn is_current(ca: &SecretData, secret: &SecretData, no
 impl SecretReconciler<'_> {
     fn ca_renewal(&self) -> RenewalSpec {
         let security = self.cluster.spec.security.as_ref();
-        let asked = security.and_then(|security| security.tls.as_ref()?.ca_renewal);
+        let asked = security.and_then(|security| security.ca_renewal);
         asked.unwrap_or_default()
     }
 
@@ -67,6 +69,7 @@ impl SecretReconciler<'_> {
         wanted.insert(CA_CERTIFICATE.to_owned(), authority::trust_bundle(&ca));
         if wanted != found {
             self.change(name, &wanted).await?;
+            self.has_changed_certificate.store(true, Ordering::Relaxed);
         }
         Ok(Some(wanted))
     }
@@ -97,7 +100,8 @@ impl SecretReconciler<'_> {
         }
         // No watch reports that a step is due, so the next reconcile has to come here again.
         self.context.snapshots.invalidate(namespace, cluster);
-        if wait > 0 {
+        // After a failed write, the servers' Secret has only just caught up with the last step.
+        if wait > 0 || self.has_changed_certificate.load(Ordering::Relaxed) {
             return Ok(());
         }
         let failed = |error: rcgen::Error| unusable(&of_ca, &error);

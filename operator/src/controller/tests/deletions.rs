@@ -121,7 +121,7 @@ async fn no_change_of_the_spec_ends_the_pod_that_keeps_the_only_copy() {
 #[tokio::test]
 async fn no_request_or_repair_ends_the_pod_that_keeps_the_only_copy() {
     const POD: &str = "demo-broker-0-0";
-    let no_budgets = broker(json!({"disruptionBudget": {"enabled": false}}));
+    let no_budgets = broker(json!({"disruptionBudget": {"policy": "Unmanaged"}}));
     let changes: [&dyn Fn(&FakeKube); 5] = [
         &|_| {},
         &|fake| annotate(fake, POD, RESTART, "in-turn"),

@@ -6,8 +6,9 @@ use crate::fixtures::migration::FakeSourceBroker;
 const NAMES: [&str; 2] = ["broker-a", "broker-b"];
 
 fn spec(take_over: &[&str]) -> Value {
-    let migration = json!({"nameServers": ["old:9876"], "takeOver": take_over, "drainSeconds": 0});
-    json!({"mode": "2m-2s-sync", "broker": {"names": NAMES, "migration": migration}})
+    let migration =
+        json!({"nameServers": ["old:9876"], "takeOver": take_over, "drainPeriod": "0s"});
+    json!({"mode": "2m-2s-sync", "broker": {"names": NAMES}, "bootstrap": {"migration": migration}})
 }
 
 async fn following() -> FakeKube {
@@ -91,6 +92,32 @@ async fn groups_follow_until_the_user_lets_them_take_over_one_after_the_other() 
 }
 
 #[tokio::test]
+async fn a_new_cluster_does_not_take_over_because_its_file_says_so() {
+    let fake = FakeKube::default();
+    fake.state().sources = following().await.state().sources.clone();
+    fake.user_applies("demo", spec(&NAMES));
+    for _ in 0..15 {
+        reconcile_once(&fake, &fake.context(), "demo")
+            .await
+            .unwrap();
+        fake.tick();
+    }
+    assert_eq!(source_keys(&fake, "broker-a"), "0 SYNC_MASTER 6");
+    let row = first_row(&fake).to_string();
+    assert!(
+        row.contains("InSync") && row.contains("remove broker-a there and add it again"),
+        "{row}"
+    );
+
+    fake.user_applies("demo", spec(&NAMES[1..]));
+    rounds(&fake, 1).await;
+    fake.user_applies("demo", spec(&NAMES));
+    rounds(&fake, 15).await;
+    assert_eq!(first_row(&fake)["step"], "TakenOver");
+    assert_eq!(source_keys(&fake, "broker-b"), "0 SYNC_MASTER 6");
+}
+
+#[tokio::test]
 async fn a_takeover_survives_a_crash_after_any_write() {
     let start = following().await;
     start.user_applies("demo", spec(&NAMES[..1]));
@@ -124,7 +151,7 @@ async fn nothing_is_taken_over_while_anything_is_missing_and_it_can_be_called_of
     };
     lag(1 << 30);
     let mut asked = spec(&NAMES[..1]);
-    asked["broker"]["migration"]["drainSeconds"] = json!(240);
+    asked["bootstrap"]["migration"]["drainPeriod"] = json!("4m");
     fake.user_applies("demo", asked);
     expect("0 SYNC_MASTER 6", "1 GiB behind").await;
     lag(1);

@@ -31,7 +31,7 @@ async fn two_drains_at_once_leave_a_group_that_takes_sends() {
             2,
         ),
         (budget(json!({"maxUnavailable": 2})), &["0-0", "1-0"], 2),
-        (budget(json!({"enabled": false})), &["0-0", "1-0"], 2),
+        (budget(json!({"policy": "Unmanaged"})), &["0-0", "1-0"], 2),
     ] {
         let (fake, _) = running(spec.clone()).await;
         let allowed = Vec::from_iter(

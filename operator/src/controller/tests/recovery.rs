@@ -70,7 +70,7 @@ async fn a_grpc_service_whose_name_and_port_are_taken_holds_nothing_else_back() 
 #[tokio::test]
 async fn a_new_cluster_does_not_start_without_its_network_policy() {
     let mut spec = multi_master();
-    spec["networkPolicy"] = json!({"enabled": true});
+    spec["networkPolicy"] = json!({});
     let name = running(spec.clone())
         .await
         .0

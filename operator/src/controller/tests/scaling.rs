@@ -272,7 +272,7 @@ async fn a_number_that_was_left_out_removes_no_group() {
     );
     converge(&fake, &context, "demo").await;
     let object = fake.get("rocketclusters", "demo").unwrap();
-    assert_eq!(object["spec"]["broker"]["groups"], 3);
+    assert_eq!(object["status"]["groups"], 3);
     assert_eq!(fake.names("statefulsets").len(), 4);
 }
 

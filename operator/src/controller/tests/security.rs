@@ -105,7 +105,7 @@ async fn a_user_that_was_there_before_is_the_first_one() {
 async fn a_certificate_that_is_not_there_stops_the_change_and_not_the_cluster() {
     let (fake, context) = running(multi_master()).await;
     let mut spec = multi_master();
-    spec["security"] = json!({"tls": {"secretName": "mine"}});
+    spec["security"] = json!({"tls": {"secretRef": {"name": "mine"}}});
     spec["broker"] = json!({"config": {"flushDiskType": "SYNC_FLUSH"}});
     fake.user_applies("demo", spec);
     for _ in 0..10 {
@@ -144,7 +144,7 @@ async fn brokers_get_a_new_password_one_pod_at_a_time() {
     let (fake, context) = running(secure(&json!({}))).await;
     let before = secret(&fake, "demo-rocketmq-internal");
     let mut spec = secure(&json!({}));
-    spec["security"]["authentication"] = json!({"brokersPassword": 2});
+    spec["security"]["brokersPasswordRenewal"] = json!({"generation": 2});
     fake.user_applies("demo", spec);
     converge(&fake, &context, "demo").await;
     let after = secret(&fake, "demo-rocketmq-internal-2");
@@ -162,7 +162,8 @@ async fn brokers_get_a_new_password_one_pod_at_a_time() {
 }
 
 fn enforcing(secret: Option<&str>) -> Value {
-    secure(&json!({"mode": "Enforcing", "requireClientCertificates": true, "secretName": secret}))
+    let secret = secret.map(|name| json!({"name": name}));
+    secure(&json!({"requireClientCertificates": true, "secretRef": secret}))
 }
 
 /// A TLS Secret with an authority of its own, as the operator makes it for another cluster.
@@ -258,8 +259,8 @@ const OWN_TLS: &str = "demo-rocketmq-tls";
 #[tokio::test]
 async fn the_ca_is_renewed_without_a_restart_however_that_begins_and_wherever_it_is_interrupted() {
     let spec = |generation: i32| {
-        let tls = json!({"caRenewal": {"generation": generation, "overlapSeconds": 0}});
-        json!({"mode": "single-master", "security": {"tls": tls}})
+        let renewal = json!({"generation": generation, "overlap": "0s"});
+        json!({"mode": "single-master", "security": {"tls": {}, "caRenewal": renewal}})
     };
     for (cause, crash) in [
         ("request", CrashPoint::Before),
@@ -313,7 +314,11 @@ async fn the_ca_is_renewed_without_a_restart_however_that_begins_and_wherever_it
 
 #[tokio::test]
 async fn a_renewal_of_the_ca_waits_for_its_overlap_and_for_every_server() {
-    let spec = |renewal: Value| secure(&json!({"caRenewal": renewal}));
+    let spec = |renewal: Value| {
+        let mut spec = secure(&json!({}));
+        spec["security"]["caRenewal"] = renewal;
+        spec
+    };
     let (fake, context) = running(spec(Value::Null)).await;
     let before = secret(&fake, OWN_TLS);
     fake.user_applies("demo", spec(json!({"generation": 2})));
@@ -327,7 +332,7 @@ async fn a_renewal_of_the_ca_waits_for_its_overlap_and_for_every_server() {
         "{writes:?}"
     );
 
-    fake.user_applies("demo", spec(json!({"generation": 2, "overlapSeconds": 0})));
+    fake.user_applies("demo", spec(json!({"generation": 2, "overlap": "0s"})));
     fake.state().silent.insert("demo-namesrv-1".to_owned());
     reconcile_once(&fake, &context, "demo").await.unwrap();
     assert!(secret(&fake, OWN_TLS) == trusting);
@@ -424,7 +429,7 @@ async fn access_is_opened_only_when_all_servers_have_the_security_of_the_same_ed
 #[tokio::test]
 async fn access_is_opened_only_with_the_network_policy_of_the_same_edit() {
     let mut spec = with_node_ports();
-    spec["networkPolicy"] = json!({"enabled": true});
+    spec["networkPolicy"] = json!({});
     let (other, _) = running(spec.clone()).await;
     let name = other.names("networkpolicies").remove(0);
     let (fake, context) = running(json!({"mode": "single-master"})).await;

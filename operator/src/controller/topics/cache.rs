@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use kube::ResourceExt as _;
-use kube::core::DeserializeGuard;
 use kube::runtime::watcher::Event;
 use operator_core::api::MetadataResourceStatus;
 use operator_core::topics::{DesiredMetadata, MetadataResourceKind};
 
 use super::KubeMetadataResource;
 use super::pass::MetadataCheckpoint;
+use crate::controller::unreadable::DeserializeGuard;
 
 /// The objects of one kind that name one RocketCluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -272,11 +272,7 @@ pub(super) fn declared<K: KubeMetadataResource>(
     object: &DeserializeGuard<K>,
 ) -> Option<(MetadataSetKey, DesiredMetadata)> {
     let namespace = object.namespace().unwrap_or_default();
-    let object = object.0.as_ref().inspect_err(|invalid| {
-        let name = invalid.metadata.name.as_deref();
-        tracing::warn!(namespace, kind = %K::kind(&()), name, error = invalid.error, "not readable");
-    });
-    let object = object.ok()?;
+    let object = object.0.as_ref().ok()?;
     let key = MetadataSetKey {
         kind: K::KIND,
         namespace,

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use futures::{FutureExt, Stream, StreamExt, future, stream};
 use kube::api::ListParams;
-use kube::core::{DeserializeGuard, NamespaceResourceScope};
+use kube::core::NamespaceResourceScope;
 use kube::runtime::controller::{Action, Config};
 use kube::runtime::events::EventType;
 use kube::runtime::reflector::ObjectRef;
@@ -42,6 +42,7 @@ use self::cache::{MetadataCacheWriter, MetadataSetKey};
 use self::pass::MetadataPass;
 pub(crate) use self::users::UserSecretCache;
 use super::status::{now, patch};
+use super::unreadable::{self, DeserializeGuard};
 use super::{
     DEBOUNCE, REQUEUE_INTERVAL, RESYNC_INTERVAL, RocketClusterParseResult, api, new_controller,
     reference, retry, run_per_namespace,
@@ -131,9 +132,10 @@ fn watch<K: KubeMetadataResource>(
 ) -> impl Stream<Item = ObjectRef<RocketClusterParseResult>> + Send + use<K> {
     let mut writer = MetadataCacheWriter::new(&context.metadata, K::KIND, namespace);
     let objects = api::<DeserializeGuard<K>>(context, namespace);
-    let context = context.clone();
+    let (context, reporter) = (context.clone(), context.clone());
     watcher(objects, watcher::Config::default())
         .default_backoff()
+        .then(move |event| report_unreadable(reporter.clone(), event))
         .flat_map(move |event| {
             stream::iter(match event {
                 Ok(event) => writer.apply(&context.metadata, event),
@@ -144,6 +146,17 @@ fn watch<K: KubeMetadataResource>(
             })
         })
         .map(|key| ObjectRef::new(&key.cluster).within(&key.namespace))
+}
+
+/// An object that cannot be read belongs to no cluster, so no reconcile writes its status.
+async fn report_unreadable<K: KubeMetadataResource>(
+    context: Arc<ReconcileContext>,
+    event: watcher::Result<watcher::Event<DeserializeGuard<K>>>,
+) -> watcher::Result<watcher::Event<DeserializeGuard<K>>> {
+    if let Ok(watcher::Event::Apply(object) | watcher::Event::InitApply(object)) = &event {
+        unreadable::report(&context, object).await;
+    }
+    event
 }
 
 /// After a failure, the next reconcile of this object waits longer each time.

@@ -403,6 +403,37 @@ async fn an_unreadable_object_lets_nothing_be_deleted() {
 }
 
 #[tokio::test]
+async fn an_object_with_an_unknown_field_says_so_and_its_topic_stays_as_it_is() {
+    let (fake, memory, shared) = setup();
+    let spec = json!({"cluster": "demo", "queues": 1, "whenDeleted": "Delete"});
+    apply(&fake, "rockettopics", "orders", spec);
+    reconcile_once(&fake, &shared).await.unwrap();
+    fake.edit("rockettopics", "orders", |o| {
+        o["spec"]["queues"] = json!(2);
+        o["spec"]["encryption"] = json!({});
+    });
+    let object = || fake.get("rockettopics", "orders").unwrap();
+    let event = watcher::Event::Apply(serde_json::from_value(object()).unwrap());
+    report_unreadable::<RocketTopic>(shared.context.clone(), Ok(event))
+        .await
+        .unwrap();
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(memory.has("a"), ["orders=1"]);
+    let status = object()["status"].to_string();
+    assert!(
+        status.contains("spec.encryption: unknown field"),
+        "{status}"
+    );
+
+    fake.edit("rockettopics", "orders", |o| {
+        o["spec"]["encryption"] = Value::Null
+    });
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(memory.has("a"), ["orders=2"]);
+    assert!(!object().to_string().contains("NotReadable"));
+}
+
+#[tokio::test]
 async fn an_object_without_a_cluster_says_so() {
     let (fake, _, shared) = setup();
     apply(

@@ -264,7 +264,7 @@ impl UserSecretReconciler<'_> {
     async fn read_ca(&self) -> Result<Option<SecretData>, Error> {
         let security = self.cluster.spec.security.as_ref();
         match security.and_then(|security| security.tls.as_ref()) {
-            Some(tls) if tls.secret_name.is_none() => {
+            Some(tls) if tls.secret_ref.is_none() => {
                 secrets::read(&self.api, &names::ca_secret(&self.cluster.name_any())).await
             }
             _ => Ok(None),
@@ -438,7 +438,7 @@ impl UserSecretReconciler<'_> {
                 .map(|issued| data.extend(issued))
                 .map_err(|error| format!("the CA cannot sign a client certificate: {error}")),
             None => Err(format!(
-                "spec.clientCertificate needs the operator's own CA: remove it, or give the RocketCluster {cluster} spec.security.tls without secretName"
+                "spec.clientCertificate needs the operator's own CA: remove it, or give the RocketCluster {cluster} spec.security.tls without secretRef"
             )),
         };
         // While the servers move to another TLS Secret, clients trust what the operator trusts.

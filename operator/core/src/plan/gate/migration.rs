@@ -11,7 +11,7 @@ impl SafetyGate<'_> {
         let first = |group| names::broker_pod(&self.cluster.name, group, 0);
         let mut stages = self.cluster.broker.migration.iter().flat_map(|m| &m.stages);
         let busy = stages.find(|(other, stage)| match stage {
-            MigrationStage::Following => false,
+            MigrationStage::Created | MigrationStage::Following => false,
             MigrationStage::Closing { .. } => **other != group,
             MigrationStage::TakenOver => !self.observed.runs_master(&first(**other)),
         });

@@ -37,6 +37,21 @@ fn with_broker(broker: Value) -> Value {
 }
 
 #[test]
+fn a_rollback_restores_the_digests_of_broker_and_sidecar() {
+    let pinned = |broker: &str, tools: &str| {
+        let mut spec = with_broker(json!({"backup": {"to": "s3://b"}}));
+        spec["image"] = json!({"tag": "1", "digests": {"broker": broker, "tools": tools}});
+        cluster(spec)
+    };
+    let (good, mut bad) = (
+        pinned("sha256:1", "sha256:2"),
+        pinned("sha256:3", "sha256:4"),
+    );
+    PodSettings::of(&good, ClusterComponent::Broker).restore(&mut bad, ClusterComponent::Broker);
+    assert_eq!(bad.broker, good.broker);
+}
+
+#[test]
 fn security_membership_and_store_format_are_never_rolled_back() {
     let plain = || with_broker(json!({}));
     let secret = |name: &str| {

@@ -59,7 +59,7 @@ pub(super) const THEMES: &[HistoryTheme] = &[
     },
     HistoryTheme {
         start: r#"{"mode": "multi-master", "security": {"authentication": {}, "tls": {"mode": "Enforcing"}}}"#,
-        fields: &["security.tls.secretName", "security.tls.secretName", "security.authentication", "security.tls", "broker.groups"],
+        fields: &["security.tls.secretRef", "security.tls.secretRef", "security.authentication", "security.tls", "broker.groups"],
         events: &[ChangeCluster, ChangeCluster, DeliverSecret, RecreateUser, DeleteObject],
     },
     HistoryTheme {

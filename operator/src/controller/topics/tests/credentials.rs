@@ -117,7 +117,7 @@ async fn a_secret_that_takes_no_new_password_holds_back_no_topic() {
 async fn a_revocation_has_no_overlap_and_waits_for_no_broker() {
     let (fake, memory, shared) = setup_with_user().await;
     memory.away.lock().unwrap().insert("b".to_owned());
-    let revocation = json!({"generation": 2, "overlapSeconds": 0});
+    let revocation = json!({"generation": 2, "overlap": "0s"});
     set(&fake, "passwordRenewal", revocation);
     reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(published(&fake).0, "billing@2");
@@ -150,7 +150,7 @@ async fn a_revocation_stands_if_the_overlap_returns_before_a_broker_does() {
             renew(json!({"generation": 2})).await;
         }
         memory.away.lock().unwrap().insert("b".to_owned());
-        renew(json!({"generation": 2, "overlapSeconds": 0})).await;
+        renew(json!({"generation": 2, "overlap": "0s"})).await;
         memory.away.lock().unwrap().clear();
         renew(json!({"generation": 2})).await;
         assert_eq!(accounts(&memory, "b"), [published(&fake)].into());
@@ -161,7 +161,7 @@ async fn a_revocation_stands_if_the_overlap_returns_before_a_broker_does() {
 async fn an_old_secret_does_not_bring_a_revoked_password_back() {
     let (fake, memory, shared) = setup_with_user().await;
     let old = fake.get("secrets", USER_SECRET).unwrap();
-    let revocation = json!({"generation": 2, "overlapSeconds": 0});
+    let revocation = json!({"generation": 2, "overlap": "0s"});
     set(&fake, "passwordRenewal", revocation);
     reconcile_once(&fake, &shared).await.unwrap();
     let new = published(&fake);
@@ -182,7 +182,7 @@ async fn an_old_secret_does_not_bring_a_revoked_password_back() {
 #[tokio::test]
 async fn a_younger_object_gets_no_account_of_a_renewed_user() {
     let (fake, memory, shared) = setup_with_user().await;
-    let revocation = json!({"generation": 2, "overlapSeconds": 0});
+    let revocation = json!({"generation": 2, "overlap": "0s"});
     set(&fake, "passwordRenewal", revocation);
     let spec = json!({"cluster": "demo", "user": "billing"});
     apply(&fake, USERS, "twin", spec);
@@ -245,8 +245,9 @@ async fn a_secret_has_addresses_the_ca_and_a_client_certificate_that_follows_the
     reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(ready(&fake, USERS, "billing"), "False SecretNotUsable");
 
-    let reconcile_with = async |tls: Value| {
-        with_security(&fake, &shared, json!({"authentication": {}, "tls": tls})).await;
+    let reconcile_with = async |renewal: Value| {
+        let security = json!({"authentication": {}, "tls": {}, "caRenewal": renewal});
+        with_security(&fake, &shared, security).await;
         fake.edit("rocketclusters", "demo", |o| {
             let address = "demo-namesrv.shop.svc:9876";
             o["status"]["nameServers"] = json!({"ready": 1, "replicas": 1, "address": address});
@@ -275,8 +276,8 @@ async fn a_secret_has_addresses_the_ca_and_a_client_certificate_that_follows_the
     // The CAs, and whether the certificate is still the first one.
     let mut seen = Vec::new();
     for _ in 0..4 {
-        let renewal = json!({"generation": 2, "overlapSeconds": 0});
-        let data = reconcile_with(json!({"caRenewal": renewal})).await;
+        let renewal = json!({"generation": 2, "overlap": "0s"});
+        let data = reconcile_with(renewal).await;
         let is_first = data["tls.crt"] == first["tls.crt"];
         seen.push((data["ca.crt"].matches("BEGIN").count(), is_first));
     }

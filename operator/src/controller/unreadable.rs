@@ -1,0 +1,119 @@
+//! Objects that this operator cannot read, most often because a newer definition has more fields.
+//! It changes nothing for them: a field that it would ignore may ask for a protection.
+
+use std::borrow::Cow;
+use std::fmt::Debug;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
+use kube::core::NamespaceResourceScope;
+use kube::{Resource, ResourceExt as _};
+use operator_core::api::from_value_strict;
+use operator_core::status::{NOT_READABLE, unreadable_conditions};
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Value, json};
+
+use super::context::ReconcileContext;
+use super::status::{now, patch};
+use super::warn;
+
+/// Like kube's type of this name, it lets a list or a watch go on after an object that cannot be
+/// read. It also refuses unknown fields of the spec, and keeps the status of such an object.
+#[derive(Clone, Debug)]
+pub struct DeserializeGuard<K>(pub Result<K, UnreadableObject>);
+
+/// What is known of an object that cannot be read.
+#[derive(Clone, Debug)]
+pub struct UnreadableObject {
+    pub error: String,
+    pub metadata: ObjectMeta,
+    pub status: Value,
+}
+
+impl<'de, K: DeserializeOwned> Deserialize<'de> for DeserializeGuard<K> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let object = Value::deserialize(deserializer)?;
+        Ok(Self(match from_value_strict(&object) {
+            Ok(read) => Ok(read),
+            Err(error) => Err(UnreadableObject {
+                error: error.to_string(),
+                metadata: ObjectMeta::deserialize(&object["metadata"]).map_err(D::Error::custom)?,
+                status: object["status"].clone(),
+            }),
+        }))
+    }
+}
+
+impl<K: Resource> Resource for DeserializeGuard<K> {
+    type DynamicType = K::DynamicType;
+    type Scope = K::Scope;
+
+    fn kind(dynamic: &K::DynamicType) -> Cow<'_, str> {
+        K::kind(dynamic)
+    }
+
+    fn group(dynamic: &K::DynamicType) -> Cow<'_, str> {
+        K::group(dynamic)
+    }
+
+    fn version(dynamic: &K::DynamicType) -> Cow<'_, str> {
+        K::version(dynamic)
+    }
+
+    fn plural(dynamic: &K::DynamicType) -> Cow<'_, str> {
+        K::plural(dynamic)
+    }
+
+    fn meta(&self) -> &ObjectMeta {
+        match &self.0 {
+            Ok(object) => object.meta(),
+            Err(unreadable) => &unreadable.metadata,
+        }
+    }
+
+    fn meta_mut(&mut self) -> &mut ObjectMeta {
+        match &mut self.0 {
+            Ok(object) => object.meta_mut(),
+            Err(unreadable) => &mut unreadable.metadata,
+        }
+    }
+}
+
+/// If the object cannot be read, says so in its conditions and returns them. The rest of its status
+/// stays, also what a newer operator has written.
+pub(super) async fn report<K>(
+    context: &ReconcileContext,
+    object: &DeserializeGuard<K>,
+) -> Option<Vec<Condition>>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+        + Clone
+        + Debug
+        + DeserializeOwned,
+{
+    let UnreadableObject {
+        error,
+        metadata,
+        status,
+    } = object.0.as_ref().err()?;
+    let message = format!(
+        "{error}. Nothing is changed for this object: correct it, or upgrade the operator, which has version {}",
+        context.defaults.tag
+    );
+    let before: Vec<Condition> = Vec::deserialize(&status["conditions"]).unwrap_or_default();
+    let conditions = unreadable_conditions(&before, metadata.generation, &message, &now());
+    if conditions == before {
+        return Some(conditions);
+    }
+    let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
+    tracing::warn!(namespace, name, kind = %K::kind(&()), error, "not readable");
+    warn(context, object, NOT_READABLE, &message).await;
+    let mut status = status.as_object().cloned().unwrap_or_default();
+    status.insert("observedGeneration".to_owned(), json!(metadata.generation));
+    status.insert("conditions".to_owned(), json!(conditions));
+    // The API server may refuse every write to such an object. The user has the event.
+    if let Err(error) = patch::<K>(context, &namespace, &name, &status).await {
+        tracing::warn!(namespace, name, %error, "status not written");
+    }
+    Some(conditions)
+}

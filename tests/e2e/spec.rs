@@ -1,0 +1,88 @@
+//! What `docs/api.md` promises about the spec of a RocketCluster.
+
+use anyhow::{Context as _, Result, ensure};
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::ResourceQuota;
+use kube::api::{Patch, PatchParams};
+use operator_core::api::RocketCluster;
+use serde_json::{Value, json};
+
+use crate::kubernetes::{TestNamespace, condition, wait_until};
+use crate::scenarios::cluster;
+
+/// The cluster of the README starts where each container needs requests and a memory limit.
+pub(crate) async fn the_smallest_file_fits_a_quota(space: TestNamespace) -> Result<()> {
+    let hard = json!({"requests.cpu": "1", "requests.memory": "1Gi", "limits.memory": "5Gi"});
+    let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "team"}, "spec": {"hard": hard}});
+    space.apply(&quota).await?;
+    wait_until("the quota to be in force", async || {
+        let status = space.get::<ResourceQuota>("team").await?.status;
+        status.and_then(|status| status.hard).context("no status")
+    })
+    .await?;
+    let mut demo = cluster("demo", "dledger", json!({}));
+    demo["spec"]["console"] = json!({});
+    space.apply(&demo).await?;
+    space.wait_ready("demo").await?;
+    wait_until("the console", async || {
+        let status = space.get::<RocketCluster>("demo").await?.status;
+        let console = status.and_then(|status| status.console);
+        ensure!(console.as_ref().is_some_and(|c| c.ready), "{console:?}");
+        Ok(())
+    })
+    .await
+}
+
+/// Server-side apply takes each feature from `x: {field: value}` to `x: {}`, and a renewal that
+/// somebody has patched in does not conflict with it.
+pub(crate) async fn features_survive_losing_their_fields(space: TestNamespace) -> Result<()> {
+    let api = space.api::<RocketCluster>();
+    let apply = async |features: Value| {
+        let mut demo = json!({"apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster",
+            "metadata": {"name": "demo"}, "spec": features});
+        demo["spec"]["mode"] = json!("2m-2s-sync");
+        demo["spec"]["paused"] = json!(true);
+        let (manager, demo) = (PatchParams::apply("chart"), Patch::Apply(demo));
+        api.patch("demo", &manager, &demo).await
+    };
+    apply(json!({
+        "security": {"authentication": {"mode": "Permissive"}, "tls": {"mode": "Permissive", "requireClientCertificates": true}},
+        "console": {"signIn": false, "ingress": {"path": "/mq"}},
+        "networkPolicy": {"egress": {"additionalRules": [{"ports": [{"port": 443}]}]}},
+        "broker": {"failover": {"dataDurability": "Preferred"}, "backup": {"to": "s3://b", "drill": {"every": "1h"}}},
+    }))
+    .await?;
+    let renewal = json!({"spec": {"security": {"caRenewal": {"generation": 2}}}});
+    space.patch("demo", &renewal).await?;
+    let mut expected = json!({
+        "security": {"authentication": {}, "tls": {}},
+        "console": {"ingress": {}},
+        "networkPolicy": {"egress": {}},
+        "broker": {"failover": {}, "backup": {"to": "s3://b", "drill": {}}},
+    });
+    let stored = apply(expected.clone()).await?.spec;
+    expected["mode"] = json!("2m-2s-sync");
+    expected["paused"] = json!(true);
+    expected["security"]["caRenewal"] = json!({"generation": 2});
+    ensure!(stored == serde_json::from_value(expected)?, "{stored:?}");
+    Ok(())
+}
+
+/// The definition is open within the types of Kubernetes, so such a field reaches the operator like
+/// one of a newer definition.
+pub(crate) async fn an_unknown_field_changes_nothing(space: TestNamespace) -> Result<()> {
+    let pod = json!({"affinity": {"nodeAffinity": {"newer": true}}});
+    let demo = cluster("demo", "single-master", json!({"pod": pod}));
+    space.apply(&demo).await?;
+    let message = wait_until("the field to be named", async || {
+        condition(&space.get("demo").await?, "Stalled", "True")
+    })
+    .await?;
+    let expected = "spec.broker.pod.affinity.nodeAffinity.newer: unknown field";
+    ensure!(message.starts_with(expected), "{message}");
+    let sets = space
+        .list::<StatefulSet>("rocketcluster.io/cluster=demo")
+        .await?;
+    ensure!(sets.is_empty(), "{} StatefulSets were created", sets.len());
+    Ok(())
+}
