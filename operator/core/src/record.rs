@@ -168,6 +168,8 @@ pub(crate) struct Rollback {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RevertibleSettings {
     pub(crate) image: String,
+    /// Of the brokers, for their backups.
+    pub(crate) tools_image: Option<String>,
     /// Without keys that running brokers take.
     pub(crate) config: BTreeMap<String, String>,
     pub(crate) shutdown_drain_ms: Option<u32>,
