@@ -27,5 +27,5 @@ kind: RocketBackup
 metadata:
   name: first
 spec:
-  cluster: demo
+  clusterRef: {name: demo}
   keep: 30d

@@ -22,7 +22,7 @@ kind: RocketUser
 metadata:
   name: billing
 spec:
-  cluster: demo
+  clusterRef: {name: demo}
   publish: [invoices]
   consume: [orders]
   consumerGroups: [billing]

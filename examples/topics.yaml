@@ -5,7 +5,7 @@ kind: RocketTopic
 metadata:
   name: orders
 spec:
-  cluster: demo
+  clusterRef: {name: demo}
   queues: 8                 # in each broker group
 ---
 apiVersion: rocketcluster.io/v1beta1
@@ -13,5 +13,5 @@ kind: RocketConsumerGroup
 metadata:
   name: billing
 spec:
-  cluster: demo
+  clusterRef: {name: demo}
   maxRetries: 5             # then a message that fails goes to the dead-letter topic

@@ -540,7 +540,7 @@ fn commands_of_mqadmin_work_on_a_local_cluster() {
 const BILLING: &str = "apiVersion: rocketcluster.io/v1beta1
 kind: RocketUser
 metadata: {name: billing}
-spec: {cluster: demo, publish: [invoices]}
+spec: {clusterRef: {name: demo}, publish: [invoices]}
 ";
 
 #[test]

@@ -132,7 +132,11 @@ async fn begin_with_backups(
         .await?;
 
     space
-        .apply(&object("RocketBackup", "before", json!({"cluster": "old"})))
+        .apply(&object(
+            "RocketBackup",
+            "before",
+            json!({"clusterRef": {"name": "old"}}),
+        ))
         .await?;
     wait_until("RocketBackup before to be complete", async || {
         let status = space.get::<RocketBackup>("before").await?.status;

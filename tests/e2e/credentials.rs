@@ -23,7 +23,11 @@ use crate::topics::{check_ready, list, object};
 pub(crate) async fn credentials_are_renewed_under_load(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "single-master", json!({}));
     demo["spec"]["security"] = json!({"authentication": {}, "tls": {"mode": "Enforcing"}});
-    let topic = object("RocketTopic", "orders", json!({"cluster": "demo"}));
+    let topic = object(
+        "RocketTopic",
+        "orders",
+        json!({"clusterRef": {"name": "demo"}}),
+    );
     space.apply(&list(&[demo, topic])).await?;
     let clients = space.clients(None).await?;
     space.wait_ready("demo").await?;
@@ -84,7 +88,7 @@ pub(crate) async fn credentials_are_renewed_under_load(space: TestNamespace) -> 
 /// Applies the RocketUser with this `passwordRenewal`, and returns its Secret when it is ready.
 async fn apply_user(space: &TestNamespace, renewal: Value) -> Result<SecretData> {
     let spec = json!({
-        "cluster": "demo", "publish": ["orders"], "consume": ["orders"], "consumerGroups": ["c-*"],
+        "clusterRef": {"name": "demo"}, "publish": ["orders"], "consume": ["orders"], "consumerGroups": ["c-*"],
         "clientCertificate": true, "passwordRenewal": renewal,
     });
     space.apply(&object("RocketUser", "shop", spec)).await?;

@@ -42,11 +42,15 @@ async fn lose_and_restore(space: &TestNamespace, outside: &TestNamespace) -> Res
     let file = list(&[
         store["items"][2].clone(),
         demo,
-        object("RocketTopic", "orders", json!({"cluster": "demo"})),
+        object(
+            "RocketTopic",
+            "orders",
+            json!({"clusterRef": {"name": "demo"}}),
+        ),
         object(
             "RocketUser",
             "shop",
-            json!({"cluster": "demo", "publish": ["orders"]}),
+            json!({"clusterRef": {"name": "demo"}, "publish": ["orders"]}),
         ),
     ]);
 
@@ -58,7 +62,11 @@ async fn lose_and_restore(space: &TestNamespace, outside: &TestNamespace) -> Res
     let saved = stored(space).await?;
     ensure!(saved >= i64::from(MESSAGES), "{saved} messages are stored");
     space
-        .apply(&object("RocketBackup", "last", json!({"cluster": "demo"})))
+        .apply(&object(
+            "RocketBackup",
+            "last",
+            json!({"clusterRef": {"name": "demo"}}),
+        ))
         .await?;
     wait_until("a backup and a drill", async || {
         let backup = space.get::<RocketBackup>("last").await?.status;

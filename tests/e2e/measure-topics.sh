@@ -27,7 +27,7 @@ cpu_seconds() { # directories
 }
 cpu_since() { awk -v from="$1" -v to="$(cpu_seconds "${@:2}")" 'BEGIN { printf "%.2f", to - from }'; }
 topics() { # names
-  printf -- '---\n{"apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketTopic", "metadata": {"name": "%s"}, "spec": {"cluster": "demo", "queues": 4}}\n' "$@"
+  printf -- '---\n{"apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketTopic", "metadata": {"name": "%s"}, "spec": {"clusterRef": {"name": "demo"}, "queues": 4}}\n' "$@"
 }
 # Waits until the watch has seen so many topics Ready whose names match.
 wait_ready() { # pattern count pause

@@ -19,8 +19,8 @@ use crate::topics::{check_ready, list, object};
 pub(crate) async fn users_sign_in_and_others_are_refused(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "single-master", json!({}));
     demo["spec"]["security"] = json!({"authentication": {}, "tls": {}});
-    let topic = |name| object("RocketTopic", name, json!({"cluster": "demo"}));
-    let spec = json!({"cluster": "demo", "publish": ["orders"], "consume": ["orders"], "consumerGroups": ["c-*"]});
+    let topic = |name| object("RocketTopic", name, json!({"clusterRef": {"name": "demo"}}));
+    let spec = json!({"clusterRef": {"name": "demo"}, "publish": ["orders"], "consume": ["orders"], "consumerGroups": ["c-*"]});
     let user = object("RocketUser", "shop", spec);
     let all = [demo, topic("orders"), topic("salaries"), user.clone()];
     space.apply(&list(&all)).await?;

@@ -95,13 +95,13 @@ pub(crate) async fn topics_and_groups_are_objects(space: TestNamespace) -> Resul
         object(
             "RocketTopic",
             "orders",
-            json!({"cluster": "demo", "queues": queues}),
+            json!({"clusterRef": {"name": "demo"}, "queues": queues}),
         )
     };
     let group = object(
         "RocketConsumerGroup",
         "billing",
-        json!({"cluster": "demo", "maxRetries": 3}),
+        json!({"clusterRef": {"name": "demo"}, "maxRetries": 3}),
     );
     let all = list(&[orders(3), group, cluster("demo", "multi-master", json!({}))]);
     space.apply(&all).await?;
@@ -149,7 +149,7 @@ pub(crate) async fn topics_and_groups_are_objects(space: TestNamespace) -> Resul
     let twin = object(
         "RocketTopic",
         "twin",
-        json!({"cluster": "demo", "topic": "orders"}),
+        json!({"clusterRef": {"name": "demo"}, "topic": "orders"}),
     );
     space.apply(&twin).await?;
     wait_until("the younger object to be refused", async || {
@@ -163,8 +163,12 @@ pub(crate) async fn topics_and_groups_are_objects(space: TestNamespace) -> Resul
     .await?;
     space
         .expect_rejected(
-            &object("RocketTopic", "orders", json!({"cluster": "other"})),
-            "spec.cluster cannot be changed",
+            &object(
+                "RocketTopic",
+                "orders",
+                json!({"clusterRef": {"name": "other"}}),
+            ),
+            "spec.clusterRef cannot be changed",
         )
         .await
 }
@@ -176,7 +180,7 @@ pub(crate) async fn objects_are_deleted_without_an_operator(space: TestNamespace
         object(
             "RocketTopic",
             name,
-            json!({"cluster": "demo", "queues": 1, "whenDeleted": when}),
+            json!({"clusterRef": {"name": "demo"}, "queues": 1, "whenDeleted": when}),
         )
     };
     let all = list(&[

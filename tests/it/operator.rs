@@ -247,7 +247,7 @@ async fn topics_and_groups_are_changed_in_batches_and_versions_tell_of_it() {
         (
             topic,
             2,
-            json!({"messageType": "Lite", "liteTopicExpirationMinutes": 60}),
+            json!({"messageType": "Lite", "liteTopicExpiration": "1h"}),
         ),
         (group, 2, json!({"maxRetries": 3})),
         (group, 2, json!({"lite": {"topic": "n0", "wildcard": true}})),
@@ -259,7 +259,7 @@ async fn topics_and_groups_are_changed_in_batches_and_versions_tell_of_it() {
         ),
         (group, 100, json!({"maxRetries": 4})),
     ] {
-        spec["cluster"] = json!("demo");
+        spec["clusterRef"] = json!({"name": "demo"});
         let declare = |number| {
             let object = json!({"metadata": {"name": format!("n{number}")}, "spec": spec});
             if kind == topic {
@@ -291,7 +291,7 @@ async fn topics_and_groups_are_changed_in_batches_and_versions_tell_of_it() {
 
 /// A RocketUser with these fields and a password.
 fn user(mut spec: serde_json::Value) -> DesiredMetadata {
-    spec["cluster"] = json!("demo");
+    spec["clusterRef"] = json!({"name": "demo"});
     let object: operator_core::api::RocketUser = serde_json::from_value(json!({
         "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketUser", "metadata": {"name": "billing"}, "spec": spec,
     }))

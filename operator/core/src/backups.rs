@@ -38,7 +38,7 @@ pub fn targets(
     backup: &RocketBackup,
     cluster: Option<&RocketCluster>,
 ) -> Result<Vec<BackupSourcePod>, String> {
-    let name = &backup.spec.cluster;
+    let name = &backup.spec.cluster_ref.name;
     let cluster =
         cluster.ok_or_else(|| format!("there is no RocketCluster {name} in this namespace"))?;
     if cluster.spec.broker.backup.is_none() {
@@ -64,17 +64,9 @@ pub fn targets(
     Ok(groups.into_iter().map(target).collect())
 }
 
-/// How long the backup is kept; `None` for ever.
+/// How long the backup is kept; `None` for ever, which more than 136 years are taken for.
 pub fn keep_seconds(backup: &RocketBackup) -> Option<u32> {
-    let keep = backup.spec.keep.as_ref()?;
-    let (number, unit) = keep.split_at_checked(keep.len().checked_sub(1)?)?;
-    let unit = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3_600,
-        _ => 86_400,
-    };
-    number.parse::<u32>().ok()?.checked_mul(unit)
+    backup.spec.keep?.as_secs().try_into().ok()
 }
 
 /// The status while nothing can be done.
@@ -161,7 +153,7 @@ mod tests {
     use super::*;
 
     fn backup(keep: Value) -> RocketBackup {
-        let spec = json!({"cluster": "demo", "keep": keep});
+        let spec = json!({"clusterRef": {"name": "demo"}, "keep": keep});
         serde_json::from_value(json!({
             "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketBackup", "metadata": {"name": "b"}, "spec": spec}))
         .unwrap()

@@ -23,8 +23,9 @@ use self::accounts::UserSecretOptions;
 pub use self::patch::{BrokerMetadataEntry, UserAccount};
 use self::patch::{ConsumerGroupPatch, DELETE, MetadataPatch, TopicPatch, UserPatch};
 use crate::api::{
-    CleanupPolicy, MessageType, MetadataResourceStatus, OrderPlacement, RocketConsumerGroup,
-    RocketTopic, RocketUser, RocketUserSpec, TopicPermission, VolumeRetentionPolicy,
+    CleanupPolicy, DurationSpec, MessageType, MetadataResourceStatus, OrderPlacement,
+    RocketConsumerGroup, RocketTopic, RocketUser, RocketUserSpec, TopicPermission,
+    VolumeRetentionPolicy,
 };
 use crate::names;
 use crate::plan::scaling::{COMPACTION, FIFO, TopicSummary};
@@ -102,7 +103,7 @@ impl MetadataCustomResource for RocketTopic {
     const KIND: MetadataResourceKind = MetadataResourceKind::Topic;
 
     fn cluster(&self) -> &str {
-        &self.spec.cluster
+        &self.spec.cluster_ref.name
     }
 
     fn declaration(&self) -> DesiredMetadata {
@@ -133,7 +134,7 @@ impl MetadataCustomResource for RocketTopic {
                 OrderPlacement::Broker => PLACEMENT_BROKER,
             }),
             cleanup_policy: cleanup,
-            lite_expiration_minutes: spec.lite_topic_expiration_minutes,
+            lite_expiration_minutes: spec.lite_topic_expiration.map(expiration_minutes),
             quota: spec.quota.as_ref().map(Quota::from),
         });
         declaration(
@@ -146,11 +147,19 @@ impl MetadataCustomResource for RocketTopic {
     }
 }
 
+/// The value of [`protocol::lite::EXPIRATION`].
+fn expiration_minutes(expiration: DurationSpec) -> i64 {
+    match expiration.as_secs() {
+        0 => -1,
+        seconds => (seconds + 59) / 60,
+    }
+}
+
 impl MetadataCustomResource for RocketConsumerGroup {
     const KIND: MetadataResourceKind = MetadataResourceKind::ConsumerGroup;
 
     fn cluster(&self) -> &str {
-        &self.spec.cluster
+        &self.spec.cluster_ref.name
     }
 
     fn declaration(&self) -> DesiredMetadata {
@@ -200,7 +209,7 @@ impl MetadataCustomResource for RocketUser {
     const KIND: MetadataResourceKind = MetadataResourceKind::User;
 
     fn cluster(&self) -> &str {
-        &self.spec.cluster
+        &self.spec.cluster_ref.name
     }
 
     fn declaration(&self) -> DesiredMetadata {

@@ -95,7 +95,7 @@ fn ordered_topics(cluster: &str, topics: &[RocketTopic]) -> BTreeMap<String, i32
             .0
             .parse()
             .ok()?;
-        (is_ordered && spec.cluster == cluster).then_some((status.name.clone()?, groups))
+        (is_ordered && spec.cluster_ref.name == cluster).then_some((status.name.clone()?, groups))
     };
     topics.iter().filter_map(placement).collect()
 }
@@ -214,7 +214,7 @@ mod tests {
     fn whose_keys_a_change_moves() {
         let topic = serde_json::json!({
             "metadata": {"name": "orders"},
-            "spec": {"cluster": "demo", "messageType": "FIFO"},
+            "spec": {"clusterRef": {"name": "demo"}, "messageType": "FIFO"},
             "status": {"name": "orders", "brokerGroups": "2/2"},
         });
         let (old, topics) = (

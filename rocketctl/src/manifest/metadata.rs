@@ -40,14 +40,14 @@ impl ManifestTopicsGroupsAndUsers {
 pub(super) fn foreign_objects(cluster: &str, objects: &[Value]) -> Vec<String> {
     objects
         .iter()
-        .filter(|object| object["spec"]["cluster"] != cluster)
+        .filter(|object| object["spec"]["clusterRef"]["name"] != cluster)
         .map(|object| {
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
             format!(
-                "{} {}: spec.cluster: there is no RocketCluster {} in this file, only {cluster}",
+                "{} {}: spec.clusterRef: there is no RocketCluster {} in this file, only {cluster}",
                 text(&object["kind"]),
                 text(&object["metadata"]["name"]),
-                text(&object["spec"]["cluster"]),
+                text(&object["spec"]["clusterRef"]["name"]),
             )
         })
         .collect()

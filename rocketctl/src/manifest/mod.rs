@@ -596,7 +596,7 @@ mod tests {
                 cluster("{mode: single-master}")
             )
         };
-        let none = parse(&with("{cluster: other}"), None).unwrap();
+        let none = parse(&with("{clusterRef: {name: other}}"), None).unwrap();
         assert_eq!(
             none.topics_groups_and_users,
             ManifestTopicsGroupsAndUsers::default()
@@ -605,18 +605,18 @@ mod tests {
             none.check_owners(Path::new("a.yaml"))
                 .unwrap_err()
                 .to_string(),
-            "a.yaml: RocketTopic orders: spec.cluster: there is no RocketCluster other in this file, only demo"
+            "a.yaml: RocketTopic orders: spec.clusterRef: there is no RocketCluster other in this file, only demo"
         );
-        let one = parse(&with("{cluster: demo, queues: 4}"), None).unwrap();
+        let one = parse(&with("{clusterRef: {name: demo}, queues: 4}"), None).unwrap();
         assert_ne!(
             one.topics_groups_and_users,
             ManifestTopicsGroupsAndUsers::default()
         );
         assert_eq!(
-            problem(&with("{cluster: demo, queues: 0}")),
+            problem(&with("{clusterRef: {name: demo}, queues: 0}")),
             "RocketTopic orders: spec.queues: must be at least 1, found 0"
         );
-        let rule = problem(&with("{cluster: demo, topic: TBW102}"));
+        let rule = problem(&with("{clusterRef: {name: demo}, topic: TBW102}"));
         assert!(
             rule.starts_with("RocketTopic orders: ") && rule.contains("brokers use themselves"),
             "{rule}"
@@ -627,7 +627,7 @@ mod tests {
     fn users_of_the_same_file_are_checked_too() {
         let with = |name: &str, spec: &str| {
             format!(
-                "{}---\napiVersion: rocketcluster.io/v1beta1\nkind: RocketUser\nmetadata: {{name: {name}}}\nspec: {{cluster: demo}}\n",
+                "{}---\napiVersion: rocketcluster.io/v1beta1\nkind: RocketUser\nmetadata: {{name: {name}}}\nspec: {{clusterRef: {{name: demo}}}}\n",
                 cluster(spec)
             )
         };

@@ -251,10 +251,10 @@ fn quotas_are_set_changed_and_deleted_on_all_masters() {
 fn lite_topics_come_from_objects_and_mqadmin_shows_them() {
     const OBJECTS: &str =
         "{apiVersion: rocketcluster.io/v1beta1, kind: RocketTopic, metadata: {name: chat},
-  spec: {cluster: demo, queues: 2, messageType: Lite, liteTopicExpirationMinutes: 60}}
+  spec: {clusterRef: {name: demo}, queues: 2, messageType: Lite, liteTopicExpiration: 1h}}
 ---
 {apiVersion: rocketcluster.io/v1beta1, kind: RocketConsumerGroup, metadata: {name: agents},
-  spec: {cluster: demo, lite: {topic: chat, wildcard: true}}}";
+  spec: {clusterRef: {name: demo}, lite: {topic: chat, wildcard: true}}}";
     let fixture = LocalClusterFixture::new();
     let file = fixture.file_with("{mode: multi-master, nameServer: {replicas: 1}}", OBJECTS);
     fixture.up(&file, &[]);

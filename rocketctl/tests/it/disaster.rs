@@ -13,7 +13,7 @@ use tokio_rustls::rustls::{ServerConfig, crypto};
 
 use super::*;
 
-const USER: &str = "{apiVersion: rocketcluster.io/v1beta1, kind: RocketUser, metadata: {name: shop}, spec: {cluster: demo, publish: [orders]}}";
+const USER: &str = "{apiVersion: rocketcluster.io/v1beta1, kind: RocketUser, metadata: {name: shop}, spec: {clusterRef: {name: demo}, publish: [orders]}}";
 
 fn spec(mode: &str, groups: i32) -> Value {
     json!({"mode": mode, "broker": {

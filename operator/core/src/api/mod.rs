@@ -2,6 +2,7 @@
 
 mod access;
 mod backup;
+mod cluster_reference;
 mod console;
 mod disruption_budget;
 mod duration;
@@ -27,6 +28,7 @@ use std::collections::BTreeMap;
 
 pub use access::{ExternalAccessSpec, ExternalAccessType, ExternalTrafficPolicy, IpFamilyPolicy};
 pub use backup::{BackupSpec, RestoreDrillSpec, RestoreDrillStatus, RestoreSpec};
+pub use cluster_reference::LocalClusterReference;
 pub use console::{AuthProxySpec, ConsoleIngressSpec, ConsoleSpec, ConsoleStatus};
 pub use disruption_budget::DisruptionBudgetSpec;
 pub use duration::{DurationSpec, ParseDurationError};

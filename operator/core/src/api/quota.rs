@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 /// Limits on each broker. What is not named has no limit.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
+// Otherwise server-side apply makes it null when its last field goes.
+#[schemars(extend("x-kubernetes-map-type" = "atomic"))]
 pub struct QuotaSpec {
     /// Messages a second that producers may send.
     #[serde(default, skip_serializing_if = "Option::is_none")]

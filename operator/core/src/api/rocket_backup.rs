@@ -8,6 +8,9 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::cluster_reference::LocalClusterReference;
+use super::duration::DurationSpec;
+
 /// A backup of all broker groups of a RocketCluster.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[kube(
@@ -20,7 +23,7 @@ use serde::{Deserialize, Serialize};
     status = "RocketBackupStatus",
     derive = "PartialEq",
     cel,
-    printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
+    printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.clusterRef.name"),
     printcolumn(name = "Phase", type_ = "string", json_path = ".status.phase"),
     printcolumn(name = "Completed", type_ = "date", json_path = ".status.completedAt"),
     printcolumn(name = "Size", type_ = "string", json_path = ".status.size"),
@@ -29,16 +32,18 @@ use serde::{Deserialize, Serialize};
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("self.spec == oldSelf.spec").message("a backup cannot be changed: create another RocketBackup"),
 )]
+#[x_kube(
+    validation = Rule::new("!has(self.keep) || !self.keep.startsWith('0')").field_path(".keep")
+        .message("spec.keep must be longer than 0; without it, the backup is kept for ever"),
+)]
 #[serde(rename_all = "camelCase")]
 pub struct RocketBackupSpec {
     /// The RocketCluster, in the same namespace. It must have broker.backup.
-    #[schemars(length(min = 1, max = 41))]
-    pub cluster: String,
+    pub cluster_ref: LocalClusterReference,
     /// How long the backup is kept, for example 30d. Then the operator deletes this object.
     /// Default: for ever.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 5), regex(pattern = r"^[1-9][0-9]*[smhd]$"))]
-    pub keep: Option<String>,
+    pub keep: Option<DurationSpec>,
 }
 
 /// The status of a backup, written by the operator.

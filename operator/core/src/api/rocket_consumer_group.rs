@@ -7,6 +7,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::cluster_reference::LocalClusterReference;
 use super::metadata_status::MetadataResourceStatus;
 use super::rocket_cluster::VolumeRetentionPolicy;
 
@@ -22,7 +23,7 @@ use super::rocket_cluster::VolumeRetentionPolicy;
     status = "MetadataResourceStatus",
     derive = "PartialEq",
     cel,
-    printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
+    printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.clusterRef.name"),
     printcolumn(name = "Group", type_ = "string", json_path = ".status.name"),
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].status"),
     printcolumn(name = "Groups", type_ = "string", json_path = ".status.brokerGroups", description = "broker groups that have the consumer group as requested / all"),
@@ -34,14 +35,13 @@ use super::rocket_cluster::VolumeRetentionPolicy;
         .message("spec.group cannot be changed, because offsets do not move to another group: create another RocketConsumerGroup"),
 )]
 #[x_kube(
-    validation = Rule::new("self.cluster == oldSelf.cluster").field_path(".cluster")
-        .message("spec.cluster cannot be changed, because offsets do not move to another cluster: create another RocketConsumerGroup"),
+    validation = Rule::new("self.clusterRef == oldSelf.clusterRef").field_path(".clusterRef")
+        .message("spec.clusterRef cannot be changed, because offsets do not move to another cluster: create another RocketConsumerGroup"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RocketConsumerGroupSpec {
-    /// The RocketCluster, in the same namespace. Cannot be changed.
-    #[schemars(length(min = 1, max = 41))]
-    pub cluster: String,
+    /// The RocketCluster. Cannot be changed.
+    pub cluster_ref: LocalClusterReference,
     /// The name of the consumer group. Default: metadata.name. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 255), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]

@@ -7,6 +7,8 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::cluster_reference::LocalClusterReference;
+use super::duration::DurationSpec;
 use super::metadata_status::MetadataResourceStatus;
 use super::quota::QuotaSpec;
 use super::rocket_cluster::VolumeRetentionPolicy;
@@ -23,7 +25,7 @@ use super::rocket_cluster::VolumeRetentionPolicy;
     status = "MetadataResourceStatus",
     derive = "PartialEq",
     cel,
-    printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
+    printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.clusterRef.name"),
     printcolumn(name = "Topic", type_ = "string", json_path = ".status.name"),
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].status"),
     printcolumn(name = "Groups", type_ = "string", json_path = ".status.brokerGroups", description = "broker groups that have the topic as requested / all"),
@@ -35,12 +37,14 @@ use super::rocket_cluster::VolumeRetentionPolicy;
         .message("spec.topic cannot be changed, because messages do not move to another topic: create another RocketTopic"),
 )]
 #[x_kube(
-    validation = Rule::new("self.cluster == oldSelf.cluster").field_path(".cluster")
-        .message("spec.cluster cannot be changed, because messages do not move to another cluster: create another RocketTopic"),
+    validation = Rule::new("self.clusterRef == oldSelf.clusterRef").field_path(".clusterRef")
+        .message("spec.clusterRef cannot be changed, because messages do not move to another cluster: create another RocketTopic"),
     validation = Rule::new("!has(self.cleanupPolicy) || !has(oldSelf.cleanupPolicy) || self.cleanupPolicy == oldSelf.cleanupPolicy").field_path(".cleanupPolicy")
         .message("spec.cleanupPolicy cannot be changed, because brokers set it when they create a topic: create another topic"),
-    validation = Rule::new("!has(self.liteTopicExpirationMinutes) || (has(self.messageType) && self.messageType == 'Lite')").field_path(".liteTopicExpirationMinutes")
+    validation = Rule::new("!has(self.liteTopicExpiration) || (has(self.messageType) && self.messageType == 'Lite')").field_path(".liteTopicExpiration")
         .message("only lite topics expire: set spec.messageType to Lite, or remove this field"),
+    validation = Rule::new("!has(self.liteTopicExpiration) || (self.liteTopicExpiration.endsWith('d') ? self.liteTopicExpiration.matches('^([12]?[0-9]|30)d$') : duration(self.liteTopicExpiration) <= duration('720h'))").field_path(".liteTopicExpiration")
+        .message("spec.liteTopicExpiration may be at most 30d; with 0s, lite topics never expire"),
     validation = Rule::new("!has(self.topic) || !(self.topic.startsWith('%RETRY%') || self.topic.startsWith('%DLQ%'))").field_path(".topic")
         .message("topics that begin with %RETRY% or %DLQ% belong to consumer groups, and brokers create them: choose another name"),
     validation = Rule::new("!has(self.topic) || !(self.topic.startsWith('rmq_sys_') || self.topic.startsWith('RMQ_SYS_') || self.topic in ['TBW102', 'SCHEDULE_TOPIC_XXXX', 'BenchmarkTest', 'OFFSET_MOVED_EVENT', 'SELF_TEST_TOPIC', 'TRANS_CHECK_MAX_TIME_TOPIC'])").field_path(".topic")
@@ -48,9 +52,8 @@ use super::rocket_cluster::VolumeRetentionPolicy;
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RocketTopicSpec {
-    /// The RocketCluster, in the same namespace. Cannot be changed.
-    #[schemars(length(min = 1, max = 41))]
-    pub cluster: String,
+    /// The RocketCluster. Cannot be changed.
+    pub cluster_ref: LocalClusterReference,
     /// The name of the topic. Default: metadata.name. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 127), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
@@ -71,11 +74,10 @@ pub struct RocketTopicSpec {
     /// Default: Cluster for a new topic; an existing one stays as it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub order_placement: Option<OrderPlacement>,
-    /// A lite topic is removed so many minutes after its last message, even if that is unread. -1
-    /// keeps them all. Default: -1 for a new topic.
+    /// A lite topic is removed so long after its last message, even if that is unread. It is
+    /// rounded up to minutes, and at most 30d. 0s keeps them all. Default: 0s for a new topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = -1, max = 43200))]
-    pub lite_topic_expiration_minutes: Option<i32>,
+    pub lite_topic_expiration: Option<DurationSpec>,
     /// What happens to old messages. Default: Delete. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cleanup_policy: Option<CleanupPolicy>,

@@ -7,6 +7,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::cluster_reference::LocalClusterReference;
 use super::metadata_status::MetadataResourceStatus;
 use super::quota::QuotaSpec;
 use super::security::RenewalSpec;
@@ -24,7 +25,7 @@ use super::security::RenewalSpec;
     derive = "PartialEq",
     cel,
     label("servicebinding.io/provisioned-service", "true"),
-    printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
+    printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.clusterRef.name"),
     printcolumn(name = "User", type_ = "string", json_path = ".status.name"),
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].status"),
     printcolumn(name = "Groups", type_ = "string", json_path = ".status.brokerGroups", description = "broker groups that have the user as requested / all"),
@@ -36,15 +37,14 @@ use super::security::RenewalSpec;
         .message("admin and rocketcluster are users of the RocketCluster itself: choose another name with spec.user"),
 )]
 #[x_kube(
-    validation = Rule::new("self.cluster == oldSelf.cluster").field_path(".cluster")
-        .message("spec.cluster cannot be changed: create another RocketUser"),
+    validation = Rule::new("self.clusterRef == oldSelf.clusterRef").field_path(".clusterRef")
+        .message("spec.clusterRef cannot be changed: create another RocketUser"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RocketUserSpec {
-    /// The RocketCluster, in the same namespace. It needs spec.security.authentication. Cannot be
+    /// The RocketCluster. It needs spec.security.authentication. Cannot be
     /// changed.
-    #[schemars(length(min = 1, max = 41))]
-    pub cluster: String,
+    pub cluster_ref: LocalClusterReference,
     /// The name of the user. Default: metadata.name. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253), regex(pattern = r"^[a-zA-Z0-9._-]+$"))]

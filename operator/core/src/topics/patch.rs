@@ -120,7 +120,7 @@ pub(super) struct TopicPatch {
     pub(super) message_type: Option<&'static str>,
     pub(super) order_placement: Option<&'static str>,
     pub(super) cleanup_policy: Option<&'static str>,
-    pub(super) lite_expiration_minutes: Option<i32>,
+    pub(super) lite_expiration_minutes: Option<i64>,
     pub(super) quota: Option<Quota>,
 }
 

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use super::*;
 
 fn topic(object: &str, second: u32, spec: Value) -> DesiredMetadata {
-    let mut all = json!({"cluster": "demo"});
+    let mut all = json!({"clusterRef": {"name": "demo"}});
     all.as_object_mut()
         .unwrap()
         .extend(spec.as_object().unwrap().clone());
@@ -388,7 +388,7 @@ fn a_status_keeps_its_times_and_has_the_generation() {
 fn consumer_groups_have_the_names_of_the_protocol() {
     let group: RocketConsumerGroup = serde_json::from_value(json!({
         "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketConsumerGroup", "metadata": {"name": "billing"},
-        "spec": {"cluster": "demo", "group": "Billing_1", "enabled": false, "maxRetries": 3},
+        "spec": {"clusterRef": {"name": "demo"}, "group": "Billing_1", "enabled": false, "maxRetries": 3},
     }))
     .unwrap();
     let existing = BrokerMetadataEntry::ConsumerGroup(SubscriptionGroupConfig::new("Billing_1"));
@@ -421,28 +421,37 @@ fn rules_of_the_definitions() {
         };
         checked.map_or_else(|errors| errors.to_string(), |()| String::new())
     };
-    let plain = json!({"cluster": "demo", "topic": "orders"});
+    let plain = json!({"clusterRef": {"name": "demo"}, "topic": "orders"});
     assert_eq!(refused(plain.clone(), None), "");
+    let expiring = |after: &str| json!({"clusterRef": {"name": "demo"}, "topic": "chat", "messageType": "Lite", "liteTopicExpiration": after});
+    for (longest, too_long) in [("30d", "31d"), ("720h", "721h"), ("43200m", "43201m")] {
+        assert_eq!(refused(expiring(longest), None), "");
+        assert!(refused(expiring(too_long), None).contains("at most 30d"));
+    }
     for (spec, old, sentence) in [
-        (json!({"cluster": "demo"}), None, "set spec.topic"),
         (
-            json!({"cluster": "demo", "topic": "%DLQ%x"}),
+            json!({"clusterRef": {"name": "demo"}}),
+            None,
+            "set spec.topic",
+        ),
+        (
+            json!({"clusterRef": {"name": "demo"}, "topic": "%DLQ%x"}),
             None,
             "belong to consumer groups",
         ),
         (
-            json!({"cluster": "demo", "topic": "TBW102"}),
+            json!({"clusterRef": {"name": "demo"}, "topic": "TBW102"}),
             None,
             "brokers use themselves",
         ),
         (
-            json!({"cluster": "other", "topic": "orders"}),
+            json!({"clusterRef": {"name": "other"}, "topic": "orders"}),
             Some(plain),
-            "spec.cluster cannot be changed",
+            "spec.clusterRef cannot be changed",
         ),
         (
-            json!({"cluster": "demo", "cleanupPolicy": "Delete"}),
-            Some(json!({"cluster": "demo", "cleanupPolicy": "Compaction"})),
+            json!({"clusterRef": {"name": "demo"}, "cleanupPolicy": "Delete"}),
+            Some(json!({"clusterRef": {"name": "demo"}, "cleanupPolicy": "Compaction"})),
             "spec.cleanupPolicy cannot be changed",
         ),
     ] {
@@ -473,7 +482,7 @@ fn credentials_stay_while_the_cluster_is_unavailable_and_count_for_one_uid() {
 fn a_quota_replaces_all_limits_and_without_the_field_they_stay() {
     let user = |spec: &Value| {
         let mut object = json!({"metadata": {"name": "t"}, "spec": spec});
-        object["spec"]["cluster"] = json!("demo");
+        object["spec"]["clusterRef"] = json!({"name": "demo"});
         let object: RocketUser = serde_json::from_value(object).unwrap();
         object.declaration()
     };
@@ -499,4 +508,16 @@ fn a_quota_replaces_all_limits_and_without_the_field_they_stay() {
     }
     // As brokers show it, or each reconcile would send it again.
     assert_eq!(of_user.unwrap().as_user().unwrap().info.quota, None);
+}
+
+#[test]
+fn brokers_get_the_expiration_of_lite_topics_in_minutes() {
+    for (expiration, minutes) in [("0s", "-1"), ("1s", "1"), ("2m", "2"), ("1d", "1440")] {
+        let chat = topic("chat", 0, json!({"liteTopicExpiration": expiration}));
+        let row = chat.patch.apply("chat", None, None);
+        assert_eq!(
+            row.attributes().unwrap()[protocol::lite::EXPIRATION],
+            minutes
+        );
+    }
 }

@@ -122,7 +122,7 @@ async fn reconcile_backup(
     }
     let namespace = backup.namespace().unwrap_or_default();
     let clusters: Api<RocketCluster> = Api::namespaced(context.client.clone(), &namespace);
-    let name = &backup.spec.cluster;
+    let name = &backup.spec.cluster_ref.name;
     let cluster = clusters.get_opt(name).await;
     let cluster = cluster.during(|| format!("read the RocketCluster {name}"))?;
     let targets = match backups::targets(backup, cluster.as_ref()) {
@@ -186,7 +186,7 @@ async fn request_backup(
         secret: shared
             .context
             .clients
-            .secret(namespace, &backup.spec.cluster),
+            .secret(namespace, &backup.spec.cluster_ref.name),
     };
     let response = shared
         .agents

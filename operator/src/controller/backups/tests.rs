@@ -54,7 +54,7 @@ async fn a_backup_is_complete_when_each_master_has_saved_its_store_and_goes_when
         json!({
         "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketBackup",
         "metadata": {"name": "before", "namespace": "shop", "uid": "u1", "generation": 1},
-        "spec": {"cluster": "demo", "keep": "1h"}}),
+        "spec": {"clusterRef": {"name": "demo"}, "keep": "1h"}}),
     );
     let step = async || {
         let object = fake.get("rocketbackups", "before").unwrap();

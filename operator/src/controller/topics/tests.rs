@@ -242,7 +242,12 @@ fn ready(fake: &FakeKube, plural: &str, name: &str) -> String {
 async fn a_deleted_user_does_not_return_with_a_group() {
     let (fake, memory, shared) = setup();
     with_users(&fake, &shared).await;
-    apply(&fake, "rocketusers", "app", json!({"cluster": "demo"}));
+    apply(
+        &fake,
+        "rocketusers",
+        "app",
+        json!({"clusterRef": {"name": "demo"}}),
+    );
     reconcile_once(&fake, &shared).await.unwrap();
     let labels = json!({"rocketcluster.io/cluster": "demo"});
     let claim = json!({"metadata": {"name": "data-demo-broker-1-0", "labels": labels}});
@@ -274,13 +279,13 @@ async fn a_topic_comes_to_all_groups_and_is_put_back() {
         &fake,
         "rockettopics",
         "orders",
-        json!({"cluster": "demo", "queues": 4}),
+        json!({"clusterRef": {"name": "demo"}, "queues": 4}),
     );
     apply(
         &fake,
         "rockettopics",
         "elsewhere",
-        json!({"cluster": "other"}),
+        json!({"clusterRef": {"name": "other"}}),
     );
     assert_eq!(
         reconcile_once(&fake, &shared).await.unwrap(),
@@ -318,7 +323,7 @@ async fn a_broker_that_was_down_gets_the_change_later() {
         &fake,
         "rocketconsumergroups",
         "billing",
-        json!({"cluster": "demo", "maxRetries": 3}),
+        json!({"clusterRef": {"name": "demo"}, "maxRetries": 3}),
     );
     memory.away.lock().unwrap().insert("b".to_owned());
     assert_eq!(
@@ -345,7 +350,8 @@ async fn a_broker_that_was_down_gets_the_change_later() {
 #[tokio::test]
 async fn what_was_deleted_while_nobody_looked_is_found() {
     let (fake, memory, before) = setup();
-    let spec = |when: &str| json!({"cluster": "demo", "queues": 1, "whenDeleted": when});
+    let spec =
+        |when: &str| json!({"clusterRef": {"name": "demo"}, "queues": 1, "whenDeleted": when});
     apply(&fake, "rockettopics", "kept", spec("Retain"));
     apply(&fake, "rockettopics", "gone", spec("Delete"));
     memory.set("a", "unmanaged", 1);
@@ -375,7 +381,7 @@ async fn no_topic_is_forgotten_when_the_operator_dies() {
     for when in [CrashPoint::Before, CrashPoint::After] {
         for call in 1..=2 {
             let (fake, memory, before) = setup();
-            let spec = json!({"cluster": "demo", "whenDeleted": "Delete"});
+            let spec = json!({"clusterRef": {"name": "demo"}, "whenDeleted": "Delete"});
             apply(&fake, "rockettopics", "orders", spec);
             fake.crash_after(call, when);
             reconcile_once(&fake, &before).await.unwrap_err();
@@ -392,7 +398,7 @@ async fn no_topic_is_forgotten_when_the_operator_dies() {
 #[tokio::test]
 async fn an_unreadable_object_lets_nothing_be_deleted() {
     let (fake, memory, shared) = setup();
-    let spec = json!({"cluster": "demo", "queues": 1, "whenDeleted": "Delete"});
+    let spec = json!({"clusterRef": {"name": "demo"}, "queues": 1, "whenDeleted": "Delete"});
     apply(&fake, "rockettopics", "orders", spec);
     reconcile_once(&fake, &shared).await.unwrap();
     fake.edit("rockettopics", "orders", |o| {
@@ -409,7 +415,7 @@ async fn an_object_without_a_cluster_says_so() {
         &fake,
         "rockettopics",
         "orders",
-        json!({"cluster": "nowhere"}),
+        json!({"clusterRef": {"name": "nowhere"}}),
     );
     report_missing_cluster(&shared, "shop", "nowhere")
         .await
@@ -426,7 +432,12 @@ async fn a_paused_cluster_changes_no_topic() {
     fake.edit("rocketclusters", "demo", |o| {
         o["spec"]["paused"] = json!(true)
     });
-    apply(&fake, "rockettopics", "orders", json!({"cluster": "demo"}));
+    apply(
+        &fake,
+        "rockettopics",
+        "orders",
+        json!({"clusterRef": {"name": "demo"}}),
+    );
     reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(ready(&fake, "rockettopics", "orders"), "False Paused");
     assert!(memory.writes.lock().unwrap().is_empty());
@@ -453,7 +464,7 @@ async fn with_security(fake: &FakeKube, shared: &Arc<MetadataReconcileContext>, 
 #[tokio::test]
 async fn a_user_gets_a_secret_and_goes_with_its_object() {
     let (fake, memory, shared) = setup();
-    let spec = json!({"cluster": "demo", "publish": ["orders"], "consume": ["orders"], "consumerGroups": ["billing"]});
+    let spec = json!({"clusterRef": {"name": "demo"}, "publish": ["orders"], "consume": ["orders"], "consumerGroups": ["billing"]});
     apply(&fake, "rocketusers", "billing", spec);
     reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(
@@ -538,7 +549,7 @@ async fn a_secret_of_somebody_else_is_not_used() {
         &fake,
         "rocketusers",
         "billing",
-        json!({"cluster": "demo", "secretName": "db"}),
+        json!({"clusterRef": {"name": "demo"}, "secretName": "db"}),
     );
     reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(
@@ -555,11 +566,15 @@ const DELETION_LIST: &str = "demo-rocketmq-topics";
 
 #[tokio::test]
 async fn nothing_is_deleted_while_restored_objects_arrive() {
-    let spec = json!({"cluster": "demo", "whenDeleted": "Delete"});
+    let spec = json!({"clusterRef": {"name": "demo"}, "whenDeleted": "Delete"});
     let objects = [
         ("rocketconsumergroups", "billing", spec.clone()),
         ("rockettopics", "orders", spec),
-        ("rocketusers", "shop", json!({"cluster": "demo"})),
+        (
+            "rocketusers",
+            "shop",
+            json!({"clusterRef": {"name": "demo"}}),
+        ),
     ];
     // Restore tools drop owner references, keep them, or rewrite them.
     for owner in [None, Some("uid-of-demo"), Some("restored")] {
@@ -609,7 +624,12 @@ async fn setup_with_user() -> (
 ) {
     let (fake, memory, shared) = setup();
     with_users(&fake, &shared).await;
-    apply(&fake, "rocketusers", "billing", json!({"cluster": "demo"}));
+    apply(
+        &fake,
+        "rocketusers",
+        "billing",
+        json!({"clusterRef": {"name": "demo"}}),
+    );
     reconcile_once(&fake, &shared).await.unwrap();
     (fake, memory, shared)
 }
@@ -639,7 +659,7 @@ async fn a_user_that_is_created_again_gets_a_new_secret_and_password() {
             if reconciled {
                 reconcile_once(&fake, &shared).await.unwrap();
             }
-            let spec = json!({"cluster": "demo", "user": "billing", "secretName": USER_SECRET});
+            let spec = json!({"clusterRef": {"name": "demo"}, "user": "billing", "secretName": USER_SECRET});
             apply(&fake, "rocketusers", object, spec);
             fake.edit("rocketusers", object, |o| {
                 o["metadata"]["uid"] = json!("second")

@@ -212,7 +212,7 @@ impl History {
         }
         let mut object = there.unwrap_or_else(|| {
             json!({
-                "apiVersion": "rocketcluster.io/v1beta1", "kind": kind, "spec": {"cluster": "demo"},
+                "apiVersion": "rocketcluster.io/v1beta1", "kind": kind, "spec": {"clusterRef": {"name": "demo"}},
                 "metadata": {"name": name, "namespace": "shop", "uid": self.new_uid(), "generation": 0},
                 "status": operator_core::api::initial_status(),
             })

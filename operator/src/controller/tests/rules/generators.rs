@@ -100,13 +100,13 @@ const QUOTAS: &str = r#"[null, {}, {"messagesInPerSecond": 1, "bytesInPerSecond"
 
 #[rustfmt::skip]
 const TOPIC: FieldGenerators = &[
-    ("cluster", r#"["demo"]"#),
+    ("clusterRef", r#"[{"name": "demo"}]"#),
     ("topic", r#"[null, "NAME"]"#),
     ("queues", "[1, 4]"),
     ("permission", r#"["ReadWrite", "ReadOnly"]"#),
     ("orderPlacement", r#"["Cluster", "Broker"]"#),
     ("messageType", r#"["Normal", "FIFO", "Lite"]"#),
-    ("liteTopicExpirationMinutes", "[null, 60]"),
+    ("liteTopicExpiration", r#"[null, "1h", "0s"]"#),
     ("cleanupPolicy", r#"["Delete", "Compaction"]"#),
     ("quota", QUOTAS),
     ("whenDeleted", r#"["Retain", "Delete"]"#),
@@ -114,7 +114,7 @@ const TOPIC: FieldGenerators = &[
 
 #[rustfmt::skip]
 const CONSUMER_GROUP: FieldGenerators = &[
-    ("cluster", r#"["demo"]"#),
+    ("clusterRef", r#"[{"name": "demo"}]"#),
     ("group", r#"[null, "NAME"]"#),
     ("enabled", "[true, false]"),
     ("broadcasting", "[true, false]"),
@@ -128,7 +128,7 @@ const CONSUMER_GROUP: FieldGenerators = &[
 
 #[rustfmt::skip]
 const USER: FieldGenerators = &[
-    ("cluster", r#"["demo"]"#),
+    ("clusterRef", r#"[{"name": "demo"}]"#),
     ("user", r#"[null, "NAME"]"#),
     ("publish", r#"[null, ["orders"]]"#),
     ("consume", r#"[null, ["audit*"]]"#),
@@ -141,7 +141,10 @@ const USER: FieldGenerators = &[
     ("clientCertificate", "[true, false]"),
 ];
 
-const BACKUP: FieldGenerators = &[("cluster", r#"["demo"]"#), ("keep", r#"[null, "5m"]"#)];
+const BACKUP: FieldGenerators = &[
+    ("clusterRef", r#"[{"name": "demo"}]"#),
+    ("keep", r#"[null, "5m"]"#),
+];
 
 /// Ends of the paths that the API server lets users set only in a new object.
 const IMMUTABLE: [&str; 5] = [

@@ -108,7 +108,12 @@ async fn a_secret_that_takes_no_new_password_holds_back_no_topic() {
     reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(ready(&fake, USERS, "billing"), "False SecretNotUsable");
     assert_eq!(accounts(&memory, "a")[&username], password);
-    apply(&fake, "rockettopics", "orders", json!({"cluster": "demo"}));
+    apply(
+        &fake,
+        "rockettopics",
+        "orders",
+        json!({"clusterRef": {"name": "demo"}}),
+    );
     reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(ready(&fake, "rockettopics", "orders"), "True AsAsked");
 }
@@ -184,7 +189,7 @@ async fn a_younger_object_gets_no_account_of_a_renewed_user() {
     let (fake, memory, shared) = setup_with_user().await;
     let revocation = json!({"generation": 2, "overlapSeconds": 0});
     set(&fake, "passwordRenewal", revocation);
-    let spec = json!({"cluster": "demo", "user": "billing"});
+    let spec = json!({"clusterRef": {"name": "demo"}, "user": "billing"});
     apply(&fake, USERS, "twin", spec);
     reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(ready(&fake, USERS, "twin"), "False NotTheOldest");
@@ -198,7 +203,8 @@ async fn an_object_never_gets_a_password_that_it_has_not_set() {
     // The user stays on the brokers, as one that somebody made by hand.
     fake.remove(USERS, "billing");
     fake.remove("secrets", USER_SECRET);
-    let spec = json!({"cluster": "demo", "user": "billing", "secretName": USER_SECRET});
+    let spec =
+        json!({"clusterRef": {"name": "demo"}, "user": "billing", "secretName": USER_SECRET});
     apply(&fake, USERS, "thief", spec);
     *memory.away.lock().unwrap() = ["a".to_owned()].into();
     reconcile_once(&fake, &shared).await.unwrap();
@@ -221,7 +227,7 @@ async fn a_secret_of_the_user_is_never_written_and_can_be_followed_by_another() 
         let data = json!({"username": username, "password": password});
         fake.insert("secrets", json!({"metadata": {"name": name}, "data": data}));
     }
-    let spec = json!({"cluster": "demo", "secretName": "one"});
+    let spec = json!({"clusterRef": {"name": "demo"}, "secretName": "one"});
     apply(&fake, USERS, "billing", spec);
     reconcile_once(&fake, &shared).await.unwrap();
     set(&fake, "passwordRenewal", json!({"generation": 2}));

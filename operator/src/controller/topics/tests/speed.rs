@@ -53,7 +53,7 @@ impl WatchingOperator {
     }
 
     fn create(&self, name: &str, mut spec: Value) {
-        spec["cluster"] = json!("demo");
+        spec["clusterRef"] = json!({"name": "demo"});
         apply(&self.fake, TOPICS, name, spec);
     }
 
