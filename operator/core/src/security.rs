@@ -104,49 +104,65 @@ pub fn broker_secret_data(own: &SecretData, admin: &SecretData) -> SecretData {
     all
 }
 
-/// Why the content of a Secret cannot be used.
+/// Why the content of a Secret cannot be used. It gets into statuses and events, so it has only
+/// names of keys, and nothing of their values.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidSecret {
     #[error("it has no {0}")]
-    MissingKey(&'static str),
+    MissingKey(String),
     #[error("its {0} has a line break or another control character, which no client sends")]
-    ControlCharacter(&'static str),
-    #[error("its username is {0}, and the user is {1}")]
-    WrongUser(String, String),
+    ControlCharacter(String),
+    #[error("its username is that of another user")]
+    WrongUser,
+    #[error("its {0} is not in PEM format; its line breaks may be missing")]
+    NotPem(&'static str),
+}
+
+/// The name or password under this key.
+pub fn credential<'a>(data: &'a SecretData, key: &str) -> Result<&'a str, InvalidSecret> {
+    match value(data, key) {
+        "" => Err(InvalidSecret::MissingKey(key.to_owned())),
+        text if text.contains(char::is_control) => {
+            Err(InvalidSecret::ControlCharacter(key.to_owned()))
+        }
+        text => Ok(text),
+    }
 }
 
 /// Why nobody can sign in with the user in a Secret, if so.
 pub fn check_user(data: &SecretData) -> Result<(), InvalidSecret> {
-    for key in [USERNAME, PASSWORD] {
-        let text = value(data, key);
-        if text.is_empty() {
-            return Err(InvalidSecret::MissingKey(key));
-        }
-        if text.contains(char::is_control) {
-            return Err(InvalidSecret::ControlCharacter(key));
-        }
-    }
-    Ok(())
+    credential(data, USERNAME)?;
+    credential(data, PASSWORD).map(drop)
 }
 
 /// The same for the Secret of a user with this name.
 pub fn check_user_named(wanted: &str, data: &SecretData) -> Result<(), InvalidSecret> {
     check_user(data)?;
-    match &data[USERNAME] {
-        name if name == wanted => Ok(()),
-        name => Err(InvalidSecret::WrongUser(name.clone(), wanted.to_owned())),
+    if data[USERNAME] != wanted {
+        return Err(InvalidSecret::WrongUser);
     }
+    Ok(())
 }
 
 /// Why servers cannot use the certificate in a Secret, if so.
 pub fn check_certificate(data: &SecretData) -> Result<(), InvalidSecret> {
-    match [CERTIFICATE, PRIVATE_KEY, CA_CERTIFICATE]
-        .into_iter()
-        .find(|key| data.get(*key).is_none_or(String::is_empty))
-    {
-        Some(key) => Err(InvalidSecret::MissingKey(key)),
-        None => Ok(()),
+    // The errors of the TLS library would quote such a line.
+    let is_damaged = |line: &str| {
+        let label = line.strip_prefix("-----BEGIN ");
+        label.is_some_and(|label| {
+            label.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == ' ') != "-----"
+        })
+    };
+    for key in [CERTIFICATE, PRIVATE_KEY, CA_CERTIFICATE] {
+        let text = value(data, key);
+        if text.is_empty() {
+            return Err(InvalidSecret::MissingKey(key.to_owned()));
+        }
+        if text.lines().map(str::trim_end).any(is_damaged) {
+            return Err(InvalidSecret::NotPem(key));
+        }
     }
+    Ok(())
 }
 
 const DAY: u64 = 86_400;
@@ -257,7 +273,9 @@ fn sign(
 ) -> Result<SecretData, rcgen::Error> {
     let issuer = Issuer::new(
         ca_parameters(cluster, now)?,
-        KeyPair::from_pem(value(ca, PRIVATE_KEY))?,
+        // The parser's error would quote the key.
+        KeyPair::from_pem(value(ca, PRIVATE_KEY))
+            .map_err(|_| rcgen::Error::CouldNotParseKeyPair)?,
     );
     parameters.use_authority_key_identifier_extension = true;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -271,6 +289,28 @@ fn sign(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn errors_quote_nothing_from_a_secret() {
+        let wrong_user = check_user_named("billing", &user("hidden", [7; 16]));
+        assert!(!wrong_user.unwrap_err().to_string().contains("hidden"));
+
+        let mut ca = generate_ca("demo", 0).unwrap();
+        let mut issued = issue_client_certificate("demo", "billing", &ca, 0).unwrap();
+        check_certificate(&issued).unwrap();
+        issued.insert(
+            CERTIFICATE.to_owned(),
+            issued[CERTIFICATE].replace('\n', " "),
+        );
+        let one_line = check_certificate(&issued);
+        assert!(matches!(one_line, Err(InvalidSecret::NotPem(CERTIFICATE))));
+
+        let line = ca[PRIVATE_KEY].lines().nth(1).unwrap().to_owned();
+        let damaged = ca[PRIVATE_KEY].replace(&line, &format!("{line}\n"));
+        ca.insert(PRIVATE_KEY.to_owned(), damaged);
+        let error = issue_client_certificate("demo", "billing", &ca, 0).err();
+        assert!(!error.unwrap().to_string().contains(&line));
+    }
 
     #[test]
     fn the_brokers_get_both_users() {

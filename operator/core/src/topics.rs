@@ -24,8 +24,8 @@ pub use self::patch::{BrokerMetadataEntry, UserAccount};
 use self::patch::{ConsumerGroupPatch, DELETE, MetadataPatch, TopicPatch, UserPatch};
 use crate::api::{
     CleanupPolicy, DurationSpec, MessageType, MetadataResourceStatus, OrderPlacement,
-    RocketConsumerGroup, RocketTopic, RocketUser, RocketUserSpec, TopicPermission,
-    VolumeRetentionPolicy,
+    PasswordSecretReference, RocketConsumerGroup, RocketTopic, RocketUser, RocketUserSpec,
+    TopicPermission, VolumeRetentionPolicy,
 };
 use crate::names;
 use crate::plan::scaling::{COMPACTION, FIFO, TopicSummary};
@@ -83,12 +83,34 @@ pub struct DesiredMetadata {
     /// The fields that the spec has.
     patch: MetadataPatch,
     pub when_deleted: VolumeRetentionPolicy,
-    /// The Secret of a user. Its password becomes part of the patch.
+    /// The Secret that the operator writes for a user. Its password becomes part of the patch.
     pub secret: Option<String>,
+    /// Where that password comes from, unless the operator makes it.
+    pub password_secret: Option<PasswordSecretReference>,
     pub options: UserSecretOptions,
-    /// What is wrong with the Secret, as a sentence: only the user can help.
-    pub problem: Option<String>,
+    pub problem: Option<MetadataProblem>,
     pub status: Option<MetadataResourceStatus>,
+}
+
+/// Why an object cannot become ready, whatever the brokers do. Each has a sentence.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MetadataProblem {
+    /// Another program may still deliver it.
+    WaitsForSecret(String),
+    SecretNotUsable(String),
+}
+
+impl MetadataProblem {
+    fn conditions(&self) -> Vec<ConditionUpdate> {
+        let (outlook, reason, message) = match self {
+            Self::WaitsForSecret(message) => (RECONCILING, "WaitsForSecret", message),
+            Self::SecretNotUsable(message) => (STALLED, "SecretNotUsable", message),
+        };
+        vec![
+            ConditionUpdate::new(READY, false, reason, message),
+            ConditionUpdate::new(outlook, true, reason, message),
+        ]
+    }
 }
 
 /// A kind of object that stands for something in the brokers.
@@ -198,6 +220,7 @@ fn declaration(
         patch,
         when_deleted,
         secret: None,
+        password_secret: None,
         options: UserSecretOptions::default(),
         problem: None,
         status: status.cloned(),
@@ -221,9 +244,10 @@ impl MetadataCustomResource for RocketUser {
             quota: spec.quota.as_ref().map(Quota::from),
         });
         let object = self.metadata.name.as_deref().unwrap_or_default();
-        let secret = spec.secret_name.clone();
+        let secret = spec.binding_secret_ref.clone().map(|secret| secret.name);
         DesiredMetadata {
             secret: Some(secret.unwrap_or_else(|| names::user_secret(object))),
+            password_secret: spec.password_secret_ref.clone(),
             options: UserSecretOptions {
                 renewal: spec.password_renewal.unwrap_or_default(),
                 client_certificate: spec.client_certificate,
@@ -306,6 +330,7 @@ pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata
         }),
         when_deleted: VolumeRetentionPolicy::Retain,
         secret: None,
+        password_secret: None,
         options: UserSecretOptions::default(),
         problem: None,
         status: None,
@@ -416,7 +441,9 @@ pub fn plan(
     brokers: &[BrokerGroupMetadata],
     noted: &BTreeSet<String>,
 ) -> MetadataReconcilePlan {
-    let owners = owners(declarations);
+    let mut owners = owners(declarations);
+    // It must not keep the account of a deleted object alive, nor take another one along.
+    owners.retain(|_, owner| !owner.lacks_account());
     let mut plan = MetadataReconcilePlan::default();
     for (name, owner) in &owners {
         if owner.when_deleted == VolumeRetentionPolicy::Delete {
@@ -565,9 +592,7 @@ pub fn status(
         ..status_with(declaration, says, groups, now)
     };
     if let Some(problem) = &declaration.problem {
-        let ready = ConditionUpdate::new(READY, false, "SecretNotUsable", problem);
-        let stalled = ConditionUpdate::new(STALLED, true, "SecretNotUsable", problem);
-        return reconciled(vec![ready, stalled], None);
+        return reconciled(problem.conditions(), None);
     }
     let (mut refused, mut waits, mut left) = (Vec::new(), Vec::new(), Vec::new());
     if let Some(secret) = &declaration.secret {

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use operator_core::api::{RocketConsumerGroup, RocketTopic, RocketUser};
+use operator_core::security::{self, PASSWORD, USERNAME};
 use operator_core::topics::{DesiredMetadata, MetadataCustomResource};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::ManifestProblems;
+use crate::state::secrets::KubeSecretsByName;
 
 /// The topics, consumer groups and users of a file.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -25,6 +27,31 @@ impl ManifestTopicsGroupsAndUsers {
             groups: declarations::<RocketConsumerGroup>(cluster, "RocketConsumerGroup", objects)?,
             users: declarations::<RocketUser>(cluster, "RocketUser", objects)?,
         })
+    }
+
+    /// Adds to the Secrets of the file those of the users whose passwords are in another one.
+    pub(crate) fn add_user_secrets(
+        &self,
+        secrets: &mut KubeSecretsByName,
+    ) -> Result<(), ManifestProblems> {
+        for user in &self.users {
+            let (Some(source), Some(own)) = (&user.password_secret, &user.secret) else {
+                continue;
+            };
+            let problem = |why: &dyn std::fmt::Display| {
+                let (object, secret) = (&user.object, &source.name);
+                ManifestProblems::one(format!(
+                    "RocketUser {object}: spec.passwordSecretRef: the Secret {secret} cannot be used: {why}"
+                ))
+            };
+            let data = secrets.get(&source.name);
+            let data = data.ok_or_else(|| problem(&"it must be in the same file"))?;
+            let password = security::credential(data, &source.key).map_err(|why| problem(&why))?;
+            let data = [(USERNAME, &*user.name), (PASSWORD, password)];
+            let data = data.map(|(key, value)| (key.to_owned(), value.to_owned()));
+            secrets.insert(own.clone(), data.into());
+        }
+        Ok(())
     }
 
     /// The names of the users, by Secret.

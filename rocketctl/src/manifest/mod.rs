@@ -240,6 +240,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     check_broker_config(&cluster, &mut warnings)?;
     check_name_server_config(&cluster, &mut warnings)?;
     let topics = ManifestTopicsGroupsAndUsers::from_objects(&cluster.name, &declared)?;
+    topics.add_user_secrets(&mut secrets)?;
     if cluster.security.authentication.is_none()
         && let Some(user) = topics.users().into_values().next()
     {
@@ -621,6 +622,20 @@ mod tests {
             rule.starts_with("RocketTopic orders: ") && rule.contains("brokers use themselves"),
             "{rule}"
         );
+    }
+
+    #[test]
+    fn a_password_comes_from_a_secret_of_the_same_file() {
+        let user = format!(
+            "{}---\n{{apiVersion: rocketcluster.io/v1beta1, kind: RocketUser, metadata: {{name: app}}, spec: {{clusterRef: {{name: demo}}, passwordSecretRef: {{name: vault}}}}}}\n",
+            cluster("{mode: single-master, security: {authentication: {}}}")
+        );
+        assert!(problem(&user).ends_with("it must be in the same file"));
+        let secret = "{kind: Secret, metadata: {name: vault}, stringData: {password: mine}}";
+        let manifest = parse(&format!("{user}---\n{secret}\n"), None).unwrap();
+        assert_eq!(manifest.secrets["app-rocketmq-user"]["password"], "mine");
+        let same = user.replace("vault", "app-rocketmq-user");
+        assert!(problem(&same).contains("the Secret that the operator writes"));
     }
 
     #[test]

@@ -58,7 +58,7 @@ pub use rocket_topic::{
 };
 pub use rocket_user::{PermissionDecision, RocketUser, RocketUserSpec, UserAction, UserPermission};
 pub use scaling::{ScaleInSpec, ScaleInStatus, ScaleInStep};
-pub use secret_reference::SecretReference;
+pub use secret_reference::{PasswordSecretReference, SecretReference};
 pub use security::{
     AuthenticationSpec, MAX_RENEWAL_GENERATION, RenewalSpec, SecurityEnforcementMode, SecuritySpec,
     TlsSpec,

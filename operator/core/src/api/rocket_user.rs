@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::cluster_reference::LocalClusterReference;
 use super::metadata_status::MetadataResourceStatus;
 use super::quota::QuotaSpec;
+use super::secret_reference::{PasswordSecretReference, SecretReference};
 use super::security::RenewalSpec;
 
 /// A user of a RocketCluster.
@@ -35,6 +36,8 @@ use super::security::RenewalSpec;
         .message("spec.user cannot be changed, because clients sign in with it: create another RocketUser"),
     validation = Rule::new("!((has(self.spec.user) ? self.spec.user : self.metadata.name).matches('^(admin|rocketcluster(-[0-9]+)?)$'))")
         .message("admin and rocketcluster are users of the RocketCluster itself: choose another name with spec.user"),
+    validation = Rule::new("!has(self.spec.passwordSecretRef) || self.spec.passwordSecretRef.name != (has(self.spec.bindingSecretRef) ? self.spec.bindingSecretRef.name : self.metadata.name + '-rocketmq-user')")
+        .message("spec.passwordSecretRef names the Secret that the operator writes: give one of the two another name"),
 )]
 #[x_kube(
     validation = Rule::new("self.clusterRef == oldSelf.clusterRef").field_path(".clusterRef")
@@ -87,20 +90,20 @@ pub struct RocketUserSpec {
     /// without this field, brokers keep those that they have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<QuotaSpec>,
-    /// The Secret with username and password. If it exists, its password is used. Default:
-    /// NAME-rocketmq-user.
+    /// A Secret of yours with the password. The operator waits for it, and never creates or changes
+    /// it. Default: the operator makes a password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(
-        length(min = 1, max = 253),
-        regex(pattern = r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$")
-    )]
-    pub secret_name: Option<String>,
+    pub password_secret_ref: Option<PasswordSecretReference>,
+    /// The Secret that the operator writes for the application: username, password, addresses and
+    /// certificates. Default: NAME-rocketmq-user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub binding_secret_ref: Option<SecretReference>,
     /// A new password, while the old one stays valid for some time. It comes with a new username
     /// in the Secret: NAME@GENERATION.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_renewal: Option<RenewalSpec>,
     /// Whether the Secret also has a client certificate, in tls.crt and tls.key. The cluster needs
-    /// spec.security.tls without secretName.
+    /// the operator's own CA.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub client_certificate: bool,
 }

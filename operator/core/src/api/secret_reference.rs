@@ -13,3 +13,21 @@ pub struct SecretReference {
     )]
     pub name: String,
 }
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
+pub struct PasswordSecretReference {
+    /// The name of a Secret in the namespace of this object.
+    #[schemars(
+        length(min = 1, max = 253),
+        regex(pattern = r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$")
+    )]
+    pub name: String,
+    /// The key with the password.
+    #[serde(default = "password_key")]
+    #[schemars(length(min = 1, max = 253), regex(pattern = r"^[-._a-zA-Z0-9]+$"))]
+    pub key: String,
+}
+
+fn password_key() -> String {
+    "password".to_owned()
+}

@@ -112,6 +112,11 @@ impl DesiredMetadata {
         }
     }
 
+    /// Whether it is a user that has never had an account, and cannot get one now.
+    pub(super) fn lacks_account(&self) -> bool {
+        self.lacks_password() && self.problem.is_some() && self.credentials().is_none()
+    }
+
     /// Whether it is a user whose password is not known.
     pub(super) fn lacks_password(&self) -> bool {
         matches!(&self.patch, MetadataPatch::User(user) if user.password.is_none())

@@ -12,7 +12,8 @@ use futures::future;
 use kube::ResourceExt as _;
 use operator_core::api::RocketCluster;
 use operator_core::topics::{
-    self, BrokerGroupMetadata, DesiredMetadata, MetadataReconcileBlocker, MetadataResourceKind,
+    self, BrokerGroupMetadata, DesiredMetadata, MetadataProblem, MetadataReconcileBlocker,
+    MetadataResourceKind,
 };
 use operator_executor::metadata::{MetadataTableVersions, apply_changes, read_group, versions};
 use tokio::time::Instant;
@@ -254,7 +255,7 @@ impl<'a> MetadataPass<'a> {
                 match published.await {
                     Err(error) if error.is_permanent() => {
                         let mut refused = object.clone();
-                        refused.problem = Some(error.to_string());
+                        refused.problem = Some(MetadataProblem::SecretNotUsable(error.to_string()));
                         status = status_of(&refused);
                     }
                     other => other?,

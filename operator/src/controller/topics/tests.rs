@@ -549,12 +549,16 @@ async fn a_secret_of_somebody_else_is_not_used() {
         &fake,
         "rocketusers",
         "billing",
-        json!({"clusterRef": {"name": "demo"}, "secretName": "db"}),
+        json!({"clusterRef": {"name": "demo"}, "bindingSecretRef": {"name": "db"}}),
     );
     reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(
         ready(&fake, "rocketusers", "billing"),
         "False SecretNotUsable"
+    );
+    assert_eq!(
+        fake.get("secrets", "db").unwrap()["data"]["password"],
+        "eA=="
     );
     assert_eq!(
         memory.answer("a", |table| table.contains_key("billing")),
@@ -659,7 +663,7 @@ async fn a_user_that_is_created_again_gets_a_new_secret_and_password() {
             if reconciled {
                 reconcile_once(&fake, &shared).await.unwrap();
             }
-            let spec = json!({"clusterRef": {"name": "demo"}, "user": "billing", "secretName": USER_SECRET});
+            let spec = json!({"clusterRef": {"name": "demo"}, "user": "billing", "bindingSecretRef": {"name": USER_SECRET}});
             apply(&fake, "rocketusers", object, spec);
             fake.edit("rocketusers", object, |o| {
                 o["metadata"]["uid"] = json!("second")

@@ -1,8 +1,8 @@
 //! The Secrets of users. Their passwords become settings of accounts in the brokers
 //! ([`operator_core::topics::accounts`]).
 //!
-//! A Secret that the operator made also gets addresses and certificates, and a new password on
-//! request. Any other Secret is only read.
+//! The operator writes one Secret for each user, with addresses and certificates, and a new
+//! password on request. The Secret of `passwordSecretRef` is only read, and is waited for.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,15 +12,18 @@ use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::{Api, ResourceExt};
 use operator_core::api::{
-    GROUP, MetadataResourceStatus, RocketCluster, RocketUser, ServiceBindingReference, VERSION,
+    GROUP, MetadataResourceStatus, PasswordSecretReference, RocketCluster, RocketUser,
+    ServiceBindingReference, VERSION,
 };
 use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY, MANAGED_BY};
 use operator_core::names;
 use operator_core::security::{
-    self, BINDING_TYPE, CA_CERTIFICATE, CERTIFICATE, PASSWORD, PRIVATE_KEY, SecretData, USERNAME,
-    authority,
+    self, BINDING_TYPE, CA_CERTIFICATE, CERTIFICATE, InvalidSecret, PASSWORD, PRIVATE_KEY,
+    SecretData, USERNAME, authority,
 };
-use operator_core::topics::{self, DesiredMetadata, MetadataResourceKind, accounts, initial_user};
+use operator_core::topics::{
+    self, DesiredMetadata, MetadataProblem, MetadataResourceKind, accounts, initial_user,
+};
 use tokio::time::Instant;
 
 use super::{MetadataReconcileContext, api, masters};
@@ -36,8 +39,8 @@ const MAX_CACHE_ENTRIES: usize = 100_000;
 /// The kind that owns the Secret of a user.
 const OWNER_KIND: &str = "RocketUser";
 
-/// The uid of the object that uses a Secret, and the Secret's name. An object that is created again
-/// has another uid.
+/// The uid of the object that uses a Secret, and the Secret's name, or `name/key` if only one key
+/// is read. An object that is created again has another uid.
 type UserSecretKey = (String, String);
 
 /// The Secret of a user. It has no `Debug`, so that it gets into no log.
@@ -46,17 +49,14 @@ struct UserSecret {
     key: UserSecretKey,
     data: SecretData,
     resource_version: Option<String>,
-    /// Whether the operator made it for this cluster.
-    is_managed: bool,
 }
 
 impl UserSecret {
-    fn new(key: UserSecretKey, secret: &Secret, cluster: &RocketCluster) -> Self {
+    fn new(key: UserSecretKey, secret: &Secret) -> Self {
         Self {
             key,
             data: secrets::contents(secret),
             resource_version: secret.resource_version(),
-            is_managed: secret.labels().get(LABEL_CLUSTER) == Some(&cluster.name_any()),
         }
     }
 
@@ -87,7 +87,7 @@ impl UserSecret {
         let removed: Vec<&String> = old.filter(|key| !data.contains_key(*key)).collect();
         let api = api(context, cluster.namespace().as_deref());
         let written = secrets::patch(&api, &self.key.1, &metadata, &data, &removed).await?;
-        *self = Self::new(self.key.clone(), &written, cluster);
+        *self = Self::new(self.key.clone(), &written);
         Ok(())
     }
 }
@@ -113,6 +113,30 @@ impl UserSecretCache {
             known.clear();
         }
         known.insert(secret.key.clone(), (Instant::now(), secret.clone()));
+    }
+}
+
+/// Where the password of a user comes from.
+enum PasswordOrigin {
+    Generated,
+    /// From `passwordSecretRef`.
+    Provided(String),
+    /// That Secret cannot be used now, and the user has a problem that says why.
+    Unavailable,
+}
+
+impl PasswordOrigin {
+    /// The account of the generation that the spec asks for, with its password.
+    fn new_account(&self, user: &DesiredMetadata) -> Result<Option<SecretData>, Error> {
+        let account = accounts::name(&user.name, user.options.renewal.generation);
+        Ok(match self {
+            Self::Generated => Some(security::user(&account, secrets::random()?)),
+            Self::Provided(password) => Some(SecretData::from([
+                (USERNAME.to_owned(), account),
+                (PASSWORD.to_owned(), password.clone()),
+            ])),
+            Self::Unavailable => None,
+        })
     }
 }
 
@@ -177,8 +201,10 @@ impl UserAccounts {
         source: &UserSecretReconciler<'_>,
         user: &mut DesiredMetadata,
     ) -> Result<String, Error> {
-        let loaded = source.load(user).await;
-        let Some(mut secret) = note_problem(user, loaded)? else {
+        let origin = source.password_origin(user).await;
+        let origin = note_problem(user, origin)?.unwrap_or(PasswordOrigin::Unavailable);
+        let loaded = source.load(user, &origin).await;
+        let Some(mut secret) = note_problem(user, loaded)?.flatten() else {
             // Its accounts stay as they are.
             let known = user.credentials().map(|known| &known.username);
             let account = known.unwrap_or(&user.name).clone();
@@ -187,7 +213,7 @@ impl UserAccounts {
                 .extend(previous.map(|name| user.for_account(&name)));
             return Ok(account);
         };
-        let updated = source.update(user, &mut secret).await;
+        let updated = source.update(user, &mut secret, &origin).await;
         let renewal = note_problem(user, updated)?.flatten();
         let data = renewal.as_ref().unwrap_or(&secret.data);
         let account = data[USERNAME].clone();
@@ -240,7 +266,7 @@ fn note_problem<T>(
 ) -> Result<Option<T>, Error> {
     match result {
         Err(error) if error.is_permanent() => {
-            user.problem = Some(error.to_string());
+            user.problem = Some(MetadataProblem::SecretNotUsable(error.to_string()));
             Ok(None)
         }
         other => other.map(Some),
@@ -279,15 +305,56 @@ impl UserSecretReconciler<'_> {
         let secret = match cache.get(&key) {
             Some(cached) => Some(cached),
             None => (self.get(&name).await?)
-                .map(|found| UserSecret::new(key, &found, self.cluster))
+                .map(|found| UserSecret::new(key, &found))
                 .filter(|found| security::check_user(&found.data).is_ok())
                 .inspect(|found| cache.insert(found)),
         };
         Ok(secret.map(|found| initial_user(&name, &found.data[USERNAME], &found.data[PASSWORD])))
     }
 
-    /// The Secret of a user, which is made if it does not exist.
-    async fn load(&self, user: &DesiredMetadata) -> Result<UserSecret, Error> {
+    async fn password_origin(&self, user: &mut DesiredMetadata) -> Result<PasswordOrigin, Error> {
+        let Some(PasswordSecretReference { name, key }) = &user.password_secret else {
+            return Ok(PasswordOrigin::Generated);
+        };
+        let cache = &self.shared.context.passwords;
+        let cache_key = (
+            user.uid.clone().unwrap_or_default(),
+            format!("{name}/{key}"),
+        );
+        // A renewal must get the password that is in the Secret by now.
+        let generation = user.options.renewal.generation;
+        let is_settled = (user.credentials())
+            .is_some_and(|known| accounts::split(&known.username).1 >= generation);
+        if let Some(cached) = cache.get(&cache_key).filter(|_| is_settled) {
+            return Ok(PasswordOrigin::Provided(cached.data[key].clone()));
+        }
+        let missing = match self.get(name).await? {
+            Some(found) => {
+                let mut secret = UserSecret::new(cache_key, &found);
+                secret.data.retain(|other, _| other == key);
+                match security::credential(&secret.data, key) {
+                    Ok(password) => {
+                        cache.insert(&secret);
+                        return Ok(PasswordOrigin::Provided(password.to_owned()));
+                    }
+                    Err(InvalidSecret::MissingKey(_)) => format!("has no key {key}"),
+                    Err(problem) => return Err(secrets::unusable(name, &problem)),
+                }
+            }
+            None => "does not exist".to_owned(),
+        };
+        let message = format!("the Secret {name} of spec.passwordSecretRef {missing}");
+        user.problem = Some(MetadataProblem::WaitsForSecret(message));
+        Ok(PasswordOrigin::Unavailable)
+    }
+
+    /// The Secret that the operator writes for a user. It is made if it does not exist, unless
+    /// there is no password for it.
+    async fn load(
+        &self,
+        user: &DesiredMetadata,
+        origin: &PasswordOrigin,
+    ) -> Result<Option<UserSecret>, Error> {
         let context = &*self.shared.context;
         let name = user.secret.clone().unwrap_or_default();
         let key = (user.uid.clone().unwrap_or_default(), name.clone());
@@ -295,13 +362,19 @@ impl UserSecretReconciler<'_> {
         let cached = context.passwords.get(&key);
         let is_current = |s: &UserSecret| !s.lacks_renewal(user) && s.successor(user).is_none();
         if let Some(cached) = cached.filter(is_current) {
-            return Ok(cached);
+            return Ok(Some(cached));
         }
         let secret = match self.get(&name).await? {
+            Some(found) if found.labels().get(LABEL_CLUSTER) != Some(&self.cluster.name_any()) => {
+                let problem = "the operator writes only Secrets that it has made: name another one in spec.bindingSecretRef, and one with your own password in spec.passwordSecretRef";
+                return Err(secrets::unusable(&name, &problem));
+            }
             Some(found) => {
-                let mut secret = UserSecret::new(key, &found, self.cluster);
+                let mut secret = UserSecret::new(key, &found);
                 if self.is_leftover(&found, user).await? {
-                    let (metadata, data) = self.build(user, &name).await?;
+                    let Some((metadata, data)) = self.build(user, &name, origin).await? else {
+                        return Ok(None);
+                    };
                     secret
                         .replace(context, self.cluster, metadata, data)
                         .await?;
@@ -309,10 +382,12 @@ impl UserSecretReconciler<'_> {
                 secret
             }
             None => {
-                let (metadata, data) = self.build(user, &name).await?;
+                let Some((metadata, data)) = self.build(user, &name, origin).await? else {
+                    return Ok(None);
+                };
                 secrets::create(&self.api, metadata, secrets::BASIC, data).await?;
                 let made = self.get(&name).await?.unwrap_or_default();
-                UserSecret::new(key, &made, self.cluster)
+                UserSecret::new(key, &made)
             }
         };
         let username = secret.data.get(USERNAME);
@@ -320,13 +395,11 @@ impl UserSecretReconciler<'_> {
         security::check_user_named(&accounts::name(&user.name, generation), &secret.data)
             .map_err(|problem| secrets::unusable(&name, &problem))?;
         if let Some(current) = secret.successor(user) {
-            let problem = format!(
-                "its account was replaced by {current}: name a Secret with that username in spec.secretName, or delete this one"
-            );
+            let problem = format!("its account was replaced by {current}: delete the Secret");
             return Err(secrets::unusable(&name, &problem));
         }
         context.passwords.insert(&secret);
-        Ok(secret)
+        Ok(Some(secret))
     }
 
     /// Whether a Secret belongs to a deleted RocketUser and only awaits garbage collection.
@@ -346,12 +419,16 @@ impl UserSecretReconciler<'_> {
         }))
     }
 
-    /// A new Secret for a user.
+    /// A new Secret for a user, if there is a password for it.
     async fn build(
         &self,
         user: &DesiredMetadata,
         name: &str,
-    ) -> Result<(ObjectMeta, SecretData), Error> {
+        origin: &PasswordOrigin,
+    ) -> Result<Option<(ObjectMeta, SecretData)>, Error> {
+        let Some(mut data) = origin.new_account(user)? else {
+            return Ok(None);
+        };
         let cluster = self.cluster.name_any();
         let labels = [(LABEL_CLUSTER, &*cluster), (LABEL_MANAGED_BY, MANAGED_BY)];
         let owner = user.uid.clone().map(|uid| OwnerReference {
@@ -369,7 +446,6 @@ impl UserSecretReconciler<'_> {
             owner_references: owner.map(|owner| vec![owner]),
             ..ObjectMeta::default()
         };
-        let mut data = new_password(user)?;
         // If somebody has deleted the Secret, applications still use the password that the brokers
         // have. No object gets one that it has not given to all of them.
         if let Some(known) = user.credentials() {
@@ -382,31 +458,30 @@ impl UserSecretReconciler<'_> {
         }
         // `update` reports why a certificate is missing.
         self.add_connection(user, &mut data).ok();
-        Ok((metadata, data))
+        Ok(Some((metadata, data)))
     }
 
     /// Brings a Secret up to date. Returns the name and password of a renewal that has to reach the
     /// brokers before the Secret.
     async fn update(
         &self,
-        user: &DesiredMetadata,
+        user: &mut DesiredMetadata,
         secret: &mut UserSecret,
+        origin: &PasswordOrigin,
     ) -> Result<Option<SecretData>, Error> {
         let name = secret.key.1.clone();
-        let renews = secret.lacks_renewal(user);
-        if !secret.is_managed {
-            let field = match (renews, user.options.client_certificate) {
-                (true, _) => "passwordRenewal.generation",
-                (_, true) => "clientCertificate",
-                _ => return Ok(None),
-            };
-            let problem = format!(
-                "the operator changes only Secrets that it has made: remove spec.{field}, or name a new Secret in spec.secretName"
-            );
-            return Err(secrets::unusable(&name, &problem));
+        let (mut data, mut renewal) = (secret.data.clone(), None);
+        match (origin, secret.lacks_renewal(user)) {
+            (PasswordOrigin::Provided(password), true) if *password == data[PASSWORD] => {
+                let message = "spec.passwordRenewal waits for another password in the Secret of spec.passwordSecretRef";
+                user.problem = Some(MetadataProblem::WaitsForSecret(message.to_owned()));
+            }
+            (_, true) => renewal = origin.new_account(user)?,
+            (PasswordOrigin::Provided(password), false) => {
+                data.insert(PASSWORD.to_owned(), password.clone());
+            }
+            (_, false) => {}
         }
-        let mut data = secret.data.clone();
-        let mut renewal = renews.then(|| new_password(user)).transpose()?;
         // A revocation does not wait for brokers that are away.
         if !user.options.has_overlap() {
             data.extend(renewal.take().into_iter().flatten());
@@ -438,7 +513,7 @@ impl UserSecretReconciler<'_> {
                 .map(|issued| data.extend(issued))
                 .map_err(|error| format!("the CA cannot sign a client certificate: {error}")),
             None => Err(format!(
-                "spec.clientCertificate needs the operator's own CA: remove it, or give the RocketCluster {cluster} spec.security.tls without secretName"
+                "spec.clientCertificate needs the operator's own CA: remove it, or give the RocketCluster {cluster} spec.security.tls without a Secret of its own"
             )),
         };
         // While the servers move to another TLS Secret, clients trust what the operator trusts.
@@ -481,10 +556,4 @@ impl UserSecretReconciler<'_> {
         }
         failed.map_or(Ok(None), Err)
     }
-}
-
-/// The account of the generation that the spec asks for, with a new password.
-fn new_password(user: &DesiredMetadata) -> Result<SecretData, Error> {
-    let account = accounts::name(&user.name, user.options.renewal.generation);
-    Ok(security::user(&account, secrets::random()?))
 }

@@ -136,7 +136,8 @@ const USER: FieldGenerators = &[
     ("permissions", r#"[null, [{"resource": "*", "actions": ["Get"], "decision": "Deny", "sourceIps": ["10.0.0.0/8"]}]]"#),
     ("superUser", "[true, false]"),
     ("quota", QUOTAS),
-    ("secretName", r#"[null, "NAME-login"]"#),
+    ("bindingSecretRef", r#"[null, {"name": "NAME-login"}]"#),
+    ("passwordSecretRef", r#"[null, {"name": "NAME-password", "key": "mq"}]"#),
     ("passwordRenewal", r#"[null, {"generation": 2, "overlapSeconds": 60}]"#),
     ("clientCertificate", "[true, false]"),
 ];

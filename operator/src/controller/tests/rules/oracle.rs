@@ -514,6 +514,9 @@ impl History {
             return Security.broken("a revoked password is given to a broker");
         }
         let user = self.fake.get("rocketusers", "app").unwrap_or_default();
+        if self.fake.get("secrets", "app-password").is_some() {
+            return Security.broken("the operator makes a Secret that somebody else delivers");
+        }
         let is_ready = user["status"]["conditions"][0]["status"] == "True";
         if is_ready && self.model.ready_user != user["metadata"]["uid"] {
             self.model.ready_user = user["metadata"]["uid"].clone();

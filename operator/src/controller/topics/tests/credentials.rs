@@ -203,8 +203,7 @@ async fn an_object_never_gets_a_password_that_it_has_not_set() {
     // The user stays on the brokers, as one that somebody made by hand.
     fake.remove(USERS, "billing");
     fake.remove("secrets", USER_SECRET);
-    let spec =
-        json!({"clusterRef": {"name": "demo"}, "user": "billing", "secretName": USER_SECRET});
+    let spec = json!({"clusterRef": {"name": "demo"}, "user": "billing", "bindingSecretRef": {"name": USER_SECRET}});
     apply(&fake, USERS, "thief", spec);
     *memory.away.lock().unwrap() = ["a".to_owned()].into();
     reconcile_once(&fake, &shared).await.unwrap();
@@ -215,33 +214,93 @@ async fn an_object_never_gets_a_password_that_it_has_not_set() {
     assert_ne!(effective_password(&fake, &memory, USER_SECRET), foreign);
 }
 
-#[tokio::test]
-async fn a_secret_of_the_user_is_never_written_and_can_be_followed_by_another() {
+/// Another program writes the Secret `vault`.
+fn deliver(fake: &FakeKube, key: &str, value: &str) {
+    let value = k8s_openapi::ByteString(value.into());
+    let secret = json!({"metadata": {"name": "vault"}, "data": {key: value}});
+    fake.insert("secrets", secret);
+}
+
+fn with_own_password() -> Value {
+    json!({"clusterRef": {"name": "demo"}, "passwordSecretRef": {"name": "vault", "key": "mq"}})
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_secret_with_a_password_comes_late_changes_and_goes() {
     let (fake, memory, shared) = setup();
     with_users(&fake, &shared).await;
-    // `billing` and `billing@2`, with the passwords `x` and `y`.
-    for (name, username, password) in [
-        ("one", "YmlsbGluZw==", "eA=="),
-        ("two", "YmlsbGluZ0Ay", "eQ=="),
-    ] {
-        let data = json!({"username": username, "password": password});
-        fake.insert("secrets", json!({"metadata": {"name": name}, "data": data}));
+    apply(&fake, USERS, "billing", with_own_password());
+    let look = async || {
+        tokio::time::advance(users::CACHE_TTL).await;
+        reconcile_once(&fake, &shared).await.unwrap();
+        ready(&fake, USERS, "billing")
+    };
+    assert_eq!(look().await, "False WaitsForSecret");
+    assert_eq!(status(&fake)["conditions"][1]["type"], "Reconciling");
+    deliver(&fake, "other", "x");
+    assert_eq!(look().await, "False WaitsForSecret");
+    assert!(accounts(&memory, "a").is_empty() && fake.get("secrets", USER_SECRET).is_none());
+
+    for password in ["first", "second"] {
+        deliver(&fake, "mq", password);
+        assert_eq!(look().await, "True AsAsked");
+        assert_eq!(effective_password(&fake, &memory, USER_SECRET), password);
     }
-    let spec = json!({"clusterRef": {"name": "demo"}, "secretName": "one"});
-    apply(&fake, USERS, "billing", spec);
+    assert_eq!(status(&fake)["binding"]["name"], USER_SECRET);
+
+    // The last password stays, also for a group that has lost its volume.
+    deliver(&fake, "mq", "third\n");
+    assert_eq!(look().await, "False SecretNotUsable");
+    fake.remove("secrets", "vault");
+    memory.answer("b", BTreeMap::clear).unwrap();
+    assert_eq!(look().await, "False WaitsForSecret");
+    assert_eq!(effective_password(&fake, &memory, USER_SECRET), "second");
+    fake.remove("secrets", USER_SECRET);
+    assert_eq!(look().await, "False WaitsForSecret");
+    assert_eq!(accounts(&memory, "b")["billing"], "second");
+    assert!(!fake.state().writes.iter().any(|w| w.ends_with("/vault")));
+}
+
+#[tokio::test]
+async fn a_renewal_waits_for_another_password_and_has_its_overlap() {
+    let (fake, memory, shared) = setup();
+    with_users(&fake, &shared).await;
+    deliver(&fake, "mq", "x");
+    apply(&fake, USERS, "billing", with_own_password());
     reconcile_once(&fake, &shared).await.unwrap();
     set(&fake, "passwordRenewal", json!({"generation": 2}));
     reconcile_once(&fake, &shared).await.unwrap();
-    assert_eq!(ready(&fake, USERS, "billing"), "False SecretNotUsable");
-    set(&fake, "secretName", json!("two"));
+    assert_eq!(ready(&fake, USERS, "billing"), "False WaitsForSecret");
+    deliver(&fake, "mq", "y");
     reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(ready(&fake, USERS, "billing"), "True AsAsked");
-    assert_eq!(
-        Vec::from_iter(accounts(&memory, "a").into_values()),
-        ["x", "y"]
-    );
-    assert_eq!(secret(&fake, "one").len(), 2);
-    assert!(status(&fake)["binding"].is_null());
+    assert_eq!(published(&fake), ("billing@2".to_owned(), "y".to_owned()));
+    let passwords = Vec::from_iter(accounts(&memory, "a").into_values());
+    assert_eq!(passwords, ["x", "y"]);
+}
+
+#[tokio::test]
+async fn an_object_that_waits_for_its_secret_keeps_no_deleted_user_alive() {
+    let (fake, memory, shared) = setup_with_user().await;
+    apply(&fake, USERS, "billing", with_own_password());
+    fake.edit(USERS, "billing", |o| o["metadata"]["uid"] = json!("second"));
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(memory.has("a"), ["admin=null"]);
+}
+
+#[tokio::test]
+async fn neither_status_nor_event_quotes_a_secret() {
+    let (fake, _, shared) = setup();
+    with_users(&fake, &shared).await;
+    fake.edit("secrets", "demo-rocketmq-admin", |o| {
+        o["data"]["username"] = json!(k8s_openapi::ByteString("hidden".into()));
+    });
+    let spec = json!({"clusterRef": {"name": "demo"}, "bindingSecretRef": {"name": "demo-rocketmq-admin"}});
+    apply(&fake, USERS, "billing", spec);
+    reconcile_once(&fake, &shared).await.unwrap();
+    let said = format!("{} {:?}", status(&fake), fake.state().warnings);
+    assert_eq!(said.matches("that of another user").count(), 3, "{said}");
+    assert!(!said.contains("hidden"), "{said}");
 }
 
 #[tokio::test]
