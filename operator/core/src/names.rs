@@ -116,8 +116,8 @@ pub fn restore_config_map(cluster: &str) -> String {
     format!("{cluster}-rocketmq-restored")
 }
 
-/// Name of the ConfigMap with the topics and consumer groups that are deleted with their objects.
-pub fn deletion_list(cluster: &str) -> String {
+/// Name of the ConfigMap with what the operator records about topics, consumer groups and users.
+pub fn metadata_record(cluster: &str) -> String {
     format!("{cluster}-rocketmq-topics")
 }
 

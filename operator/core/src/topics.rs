@@ -11,6 +11,7 @@
 
 pub mod accounts;
 mod patch;
+mod placement;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,13 +23,15 @@ use protocol::quota::Quota;
 use self::accounts::UserSecretOptions;
 pub use self::patch::{BrokerMetadataEntry, UserAccount};
 use self::patch::{ConsumerGroupPatch, DELETE, MetadataPatch, TopicPatch, UserPatch};
+pub use self::placement::{TopicPlacements, place_ordered_topics};
+use self::placement::{awaits_all_groups, template};
 use crate::api::{
     CleanupPolicy, DurationSpec, MessageType, MetadataResourceStatus, OrderPlacement,
     PasswordSecretReference, RocketConsumerGroup, RocketTopic, RocketUser, RocketUserSpec,
     TopicPermission, VolumeRetentionPolicy,
 };
 use crate::names;
-use crate::plan::scaling::{COMPACTION, FIFO, TopicSummary};
+use crate::plan::scaling::{COMPACTION, FIFO};
 use crate::status::{ConditionUpdate, READY, RECONCILING, STALLED, condition};
 use crate::text::list;
 
@@ -357,7 +360,8 @@ pub struct BrokerGroupMetadata {
     pub in_use: BTreeMap<String, i32>,
     /// It is being removed, so nothing new is created there.
     pub leaves: bool,
-    /// See [`pin_ordered_topics`].
+    /// The ordered topics that belong here, and those that do not: see [`place_ordered_topics`].
+    pub placed: BTreeSet<String>,
     pub without: BTreeSet<String>,
 }
 
@@ -368,39 +372,14 @@ impl BrokerGroupMetadata {
             table,
             in_use: BTreeMap::new(),
             leaves: false,
+            placed: BTreeSet::new(),
             without: BTreeSet::new(),
         }
     }
-}
 
-/// Ordered topics stay only where they are, because with more queues a key goes to another queue.
-/// `rebalanced` are those that the user wants on all broker groups.
-pub fn pin_ordered_topics(brokers: &mut [BrokerGroupMetadata], rebalanced: &[String]) {
-    let rows = brokers
-        .iter()
-        .flat_map(|broker| broker.table.iter().flatten());
-    let ordered: BTreeSet<String> = rows
-        .filter(|(name, row)| is_ordered(row) && !rebalanced.contains(name))
-        .map(|(name, _)| name.clone())
-        .collect();
-    for broker in brokers {
-        if let Ok(table) = &broker.table {
-            let lacks = ordered.iter().filter(|name| !table.contains_key(*name));
-            broker.without = lacks.cloned().collect();
-        }
+    fn row(&self, name: &str) -> Option<&BrokerMetadataEntry> {
+        self.table.as_ref().ok()?.get(name)
     }
-}
-
-fn is_ordered(row: &BrokerMetadataEntry) -> bool {
-    row.as_topic()
-        .is_some_and(|topic| TopicSummary::from(topic).ordered)
-}
-
-/// Whether the creation of an ordered topic has to wait. A group that does not answer may have it
-/// already, and then more queues would move its keys.
-fn awaits_all_groups(declaration: &DesiredMetadata, brokers: &[BrokerGroupMetadata]) -> bool {
-    brokers.iter().any(|broker| broker.table.is_err())
-        && is_ordered(&declaration.patch.apply(&declaration.name, None, None))
 }
 
 /// What has to be done.
@@ -453,7 +432,9 @@ pub fn plan(
             let Ok(table) = &broker.table else { continue };
             let before = table.get(*name);
             // Until a group is gone, consumers read from it.
-            let is_left_out = broker.leaves && kind != MetadataResourceKind::User
+            let is_left_out = broker.leaves
+                && kind != MetadataResourceKind::User
+                && !broker.placed.contains(*name)
                 || broker.without.contains(*name)
                 || awaits_all_groups(owner, brokers);
             let is_impossible = owner.lacks_password()
@@ -463,7 +444,8 @@ pub fn plan(
                 continue;
             }
             let in_use = broker.in_use.get(*name).copied();
-            let after = owner.patch.apply(name, before, in_use);
+            let base = before.or_else(|| template(brokers, name));
+            let after = owner.patch.apply(name, base, in_use);
             if before != Some(&after) {
                 plan.changes.push(PlannedMetadataChange {
                     broker: broker.name.clone(),
@@ -479,10 +461,7 @@ pub fn plan(
         .filter(|name| !owners.contains_key(name.as_str()))
     {
         plan.notes.insert(name.clone());
-        let has = |broker: &&BrokerGroupMetadata| {
-            let table = broker.table.as_ref();
-            table.is_ok_and(|table| table.contains_key(name))
-        };
+        let has = |broker: &&BrokerGroupMetadata| broker.row(name).is_some();
         plan.deletions.push(PlannedMetadataDeletion {
             name: name.clone(),
             brokers: brokers.iter().filter(has).map(|b| b.name.clone()).collect(),

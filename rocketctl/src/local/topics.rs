@@ -80,7 +80,9 @@ impl ManifestTopicsGroupsAndUsers {
                 brokers.push(broker);
             }
             let rebalanced = Vec::from_iter(cluster.broker.rebalance_topics.clone());
-            topics::pin_ordered_topics(&mut brokers, &rebalanced);
+            // Nothing is recorded here, so ordered topics stay where the brokers have them.
+            let placements = &mut topics::TopicPlacements::new();
+            topics::place_ordered_topics(placements, declarations, &mut brokers, &rebalanced);
             let plan = topics::plan(kind, declarations, &brokers, &gone);
             for deletion in &plan.deletions {
                 for address in deletion.brokers.iter().flat_map(|name| &masters[&**name]) {

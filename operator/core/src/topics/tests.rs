@@ -255,7 +255,14 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
         broker("broker-2", json!({"orders": row(8)})),
     ];
     brokers[2].leaves = true;
-    pin_ordered_topics(&mut brokers, &[]);
+    let pin = |brokers: &mut [BrokerGroupMetadata], rebalanced: &[String]| {
+        for broker in &mut *brokers {
+            broker.placed.clear();
+            broker.without.clear();
+        }
+        place_ordered_topics(&mut TopicPlacements::new(), &declared, brokers, rebalanced);
+    };
+    pin(&mut brokers, &[]);
     let now = |brokers: &[BrokerGroupMetadata]| {
         let plan = plan(MetadataResourceKind::Topic, &declared, brokers, &names(&[]));
         let changes: Vec<String> = plan
@@ -283,14 +290,14 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
             .starts_with("the topic keyed is on 1 of 2 broker groups; broker-1 stays without it"),
         "{message}"
     );
-    pin_ordered_topics(&mut brokers, &["keyed".to_owned()]);
+    pin(&mut brokers, &["keyed".to_owned()]);
     assert_eq!(now(&brokers)[0], "broker-1 keyed");
     // It also stays on a group that leaves, or that does not answer.
     brokers[0].leaves = true;
-    pin_ordered_topics(&mut brokers, &[]);
+    pin(&mut brokers, &[]);
     assert_eq!(now(&brokers), ["broker-1 orders", "broker-2 orders"]);
     brokers[0].table = Err("it has no master".to_owned());
-    pin_ordered_topics(&mut brokers, &[]);
+    pin(&mut brokers, &[]);
     assert_eq!(now(&brokers), ["broker-1 orders", "broker-2 orders"]);
 }
 

@@ -3,13 +3,14 @@
 //!
 //! One reconcile is about all objects of one RocketCluster, because the oldest of several objects
 //! counts, and because brokers take many changes in one request: find the objects that need a look
-//! → read the brokers → plan → note what is to be deleted with its object → change and delete →
+//! → read the brokers → plan → record what the brokers cannot tell later → change and delete →
 //! status. The objects come from watches (`cache.rs`), so a reconcile costs as much as has changed
 //! (`pass.rs`).
 
 mod cache;
 mod deletion;
 mod pass;
+mod record;
 mod users;
 
 use std::collections::{BTreeMap, BTreeSet};

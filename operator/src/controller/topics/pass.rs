@@ -19,7 +19,8 @@ use operator_executor::metadata::{MetadataTableVersions, apply_changes, read_gro
 use tokio::time::Instant;
 
 use super::cache::MetadataSetKey;
-use super::deletion::{self, MetadataDeletionList};
+use super::deletion;
+use super::record::MetadataRecord;
 use super::users::UserAccounts;
 use super::{
     EMPTY_RESYNC_INTERVAL, INITIAL_USER_RESYNC_INTERVAL, KubeMetadataResource,
@@ -66,7 +67,7 @@ pub(super) struct MetadataPass<'a> {
     cluster: &'a RocketCluster,
     masters: BTreeMap<&'a str, Result<&'a str, String>>,
     /// It is read when it is needed first.
-    notes: Option<MetadataDeletionList>,
+    record: Option<MetadataRecord>,
 }
 
 impl<'a> MetadataPass<'a> {
@@ -75,7 +76,7 @@ impl<'a> MetadataPass<'a> {
             shared,
             cluster,
             masters: cluster.status.as_ref().map(masters).unwrap_or_default(),
-            notes: None,
+            record: None,
         }
     }
 
@@ -176,24 +177,24 @@ impl<'a> MetadataPass<'a> {
     ) -> Result<BTreeSet<String>, Error> {
         let (shared, cluster, kind) = (self.shared, self.cluster, K::KIND);
         let (context, masters) = (&*shared.context, &self.masters);
-        let notes = match self.notes.take() {
-            Some(notes) => notes,
-            None => MetadataDeletionList::read(context, cluster).await?,
+        let record = match self.record.take() {
+            Some(record) => record,
+            None => MetadataRecord::read(context, cluster).await?,
         };
-        let notes = self.notes.insert(notes);
+        let record = self.record.insert(record);
         let mut accounts = UserAccounts::default();
         if kind == MetadataResourceKind::User {
             accounts = UserAccounts::prepare(shared, cluster, &mut declared).await?;
         }
         let object_count = declared.len();
         declared.append(&mut accounts.without_object);
-        let mut noted = notes.take(kind, scope);
-        if declared.is_empty() && noted.is_empty() {
+        let mut recorded = record.of(kind).take(scope);
+        let mut names: BTreeSet<String> = declared.iter().map(|d| d.name.clone()).collect();
+        names.extend(recorded.names().chain(&accounts.superseded).cloned());
+        if names.is_empty() {
             return Ok(BTreeSet::new());
         }
 
-        let mut names: BTreeSet<String> = declared.iter().map(|d| d.name.clone()).collect();
-        names.extend(noted.union(&accounts.superseded).cloned());
         let read = masters.iter().map(|(name, master)| {
             read_group(&*shared.brokers, kind, name, master, &declared, &names)
         });
@@ -204,14 +205,25 @@ impl<'a> MetadataPass<'a> {
             // A restore may have lost the note about an account, or brought the account back.
             for table in broker.table.iter() {
                 let superseded = accounts.superseded.iter();
-                noted.extend(superseded.filter(|name| table.contains_key(*name)).cloned());
+                recorded
+                    .notes
+                    .extend(superseded.filter(|name| table.contains_key(*name)).cloned());
             }
         }
-        topics::pin_ordered_topics(&mut brokers, &cluster.spec.broker.rebalance_topics);
+        if kind == MetadataResourceKind::Topic {
+            let rebalanced = &cluster.spec.broker.rebalance_topics;
+            topics::place_ordered_topics(
+                &mut recorded.placements,
+                &declared,
+                &mut brokers,
+                rebalanced,
+            );
+        }
 
-        let mut plan = topics::plan(kind, &declared, &brokers, &noted);
-        notes.names_mut(kind).extend(plan.notes);
-        notes.write(context, cluster).await?;
+        let mut plan = topics::plan(kind, &declared, &brokers, &recorded.notes);
+        recorded.notes = plan.notes;
+        record.of(kind).extend(recorded);
+        record.write(context, cluster).await?;
         let failures = apply_changes(
             &*shared.brokers,
             kind,
@@ -234,14 +246,14 @@ impl<'a> MetadataPass<'a> {
             match deletion::delete(shared, cluster, kind, &planned, masters).await {
                 Ok(()) => {
                     if !keeps_notes {
-                        notes.names_mut(kind).remove(name);
+                        record.of(kind).remove(name);
                     }
                     pending.remove(name);
                 }
                 Err(why) => tracing::info!(key.namespace, name, %why, "not deleted yet"),
             }
         }
-        notes.write(context, cluster).await?;
+        record.write(context, cluster).await?;
 
         let (owners, time) = (topics::owners(&declared), now());
         let status_of = |object: &DesiredMetadata| {

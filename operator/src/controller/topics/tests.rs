@@ -2,6 +2,7 @@
 //! brokers in memory.
 
 mod credentials;
+mod placement;
 mod speed;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -566,7 +567,7 @@ async fn a_secret_of_somebody_else_is_not_used() {
     );
 }
 
-const DELETION_LIST: &str = "demo-rocketmq-topics";
+const RECORD: &str = "demo-rocketmq-topics";
 
 #[tokio::test]
 async fn nothing_is_deleted_while_restored_objects_arrive() {
@@ -594,7 +595,7 @@ async fn nothing_is_deleted_while_restored_objects_arrive() {
         fake.edit("rocketclusters", "demo", |o| {
             o["metadata"]["uid"] = json!("restored")
         });
-        let mut map = old.get("configmaps", DELETION_LIST).unwrap();
+        let mut map = old.get("configmaps", RECORD).unwrap();
         match owner {
             Some(uid) => map["metadata"]["ownerReferences"][0]["uid"] = json!(uid),
             None => map["metadata"]["ownerReferences"] = json!([]),

@@ -12,6 +12,7 @@ mod events;
 mod generators;
 mod oracle;
 mod remedies;
+mod topic_scenarios;
 
 use std::ops::Range;
 

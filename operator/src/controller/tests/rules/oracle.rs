@@ -78,6 +78,10 @@ pub(super) struct HistoryModel {
     restarted: BTreeSet<String>,
     /// The uid of the user that was last seen ready.
     ready_user: Value,
+    /// Group and name of the ordered topics since the cluster was last at rest. They may return.
+    had_topic: BTreeSet<(String, String)>,
+    /// The same for those that had an object at that time. They must return.
+    keeps_topic: BTreeSet<(String, String)>,
 }
 
 impl HistoryModel {
@@ -131,6 +135,14 @@ impl ClusterFacts {
     fn has_queues(&self, set: &str, topic: &str) -> bool {
         let topic = self.topics.get(set).and_then(|topics| topics.get(topic));
         topic.is_some_and(|topic| topic.write_queues > 0)
+    }
+
+    /// Each group with each of its ordered topics.
+    fn placements(&self) -> impl Iterator<Item = (String, String)> {
+        self.topics.iter().flat_map(|(set, topics)| {
+            let ordered = topics.iter().filter(|(_, topic)| topic.ordered);
+            ordered.map(move |(name, _)| (set.clone(), name.clone()))
+        })
     }
 
     fn ordered_topics(&self) -> BTreeSet<&String> {
@@ -336,9 +348,11 @@ impl History {
         self.any_spec(|spec| names(&spec["broker"]["rebalanceTopics"], topic))
     }
 
-    fn check_new_queues(&self, before: &ClusterFacts, after: &ClusterFacts) -> Checked {
+    fn check_new_queues(&mut self, before: &ClusterFacts, after: &ClusterFacts) -> Checked {
         for topic in before.ordered_topics() {
-            let mut old_groups = before.topics.iter();
+            let returns =
+                |set: &String| self.model.had_topic.contains(&(set.clone(), topic.clone()));
+            let mut old_groups = before.topics.iter().filter(|(set, _)| !returns(set));
             let new = old_groups
                 .find(|(set, topics)| !topics.contains_key(topic) && after.has_queues(set, topic));
             if let Some((set, _)) = new
@@ -347,10 +361,27 @@ impl History {
                 return NoSurprise.broken(format!("keys of {topic} move to {set}"));
             }
         }
+        self.model.had_topic.extend(after.placements());
+        Ok(())
+    }
+
+    /// At rest, an ordered topic is on the groups that had it, also if they have lost their volumes.
+    fn check_kept_queues(&mut self, facts: &ClusterFacts) -> Checked {
+        for (set, topic) in &self.model.keeps_topic {
+            let lacks = (facts.topics.get(set)).is_some_and(|own| !own.contains_key(topic));
+            if lacks && !self.may_move(topic) {
+                return NoSurprise.broken(format!("{topic} does not return to {set}"));
+            }
+        }
+        let has_object =
+            |(_, topic): &(String, String)| self.fake.get("rockettopics", topic).is_some();
+        self.model.keeps_topic = facts.placements().filter(has_object).collect();
+        self.model.had_topic = facts.placements().collect();
         Ok(())
     }
 
     fn check_removal(&mut self, set: &str, before: &ClusterFacts) -> Checked {
+        self.model.keeps_topic.retain(|(own, _)| own != set);
         // A hibernated group has no pods while its StatefulSet is made again.
         if self.is_wanted_open(set) || self.spec()["hibernated"] == true {
             return Ok(());
@@ -465,6 +496,9 @@ impl History {
             .fake
             .get("configmaps", "demo-rocketmq-topics")
             .unwrap_or_default();
+        if object == notes || plural == "rocketclusters" || plural == "rockettopics" {
+            self.model.keeps_topic.clear();
+        }
         if object == notes {
             self.model.revoked.clear();
         } else if plural == "secrets" {
@@ -530,6 +564,7 @@ impl History {
     /// The rules for a cluster in which nothing is left to do.
     pub(super) fn check_rest(&mut self) -> Checked {
         let (spec, facts) = (self.spec(), self.facts());
+        self.check_kept_queues(&facts)?;
         if let Some((pod, _)) = facts.pods.iter().find(|(_, pod)| pod.has_reason_to_restart) {
             return Convergence.broken(format!("{pod} stays as it should not be"));
         }

@@ -122,6 +122,17 @@ async fn many_topics_cost_one_status_write_each_and_then_almost_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn many_ordered_topics_share_one_more_write() {
+    let mut operator = WatchingOperator::with_topics(0);
+    for number in 0..100 {
+        operator.create(&format!("t{number}"), json!({"messageType": "FIFO"}));
+    }
+    operator.list();
+    assert_eq!(operator.reconcile(Duration::ZERO).await.api_writes, 101);
+    assert_eq!(operator.reconcile(RESYNC_INTERVAL).await.api_writes, 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_more_topic_costs_the_same_among_many() {
     for others in [0, 100] {
         let mut operator = WatchingOperator::with_topics(others);

@@ -1,0 +1,61 @@
+//! Histories about topics and users that are written by hand, under the same rules.
+
+use super::*;
+
+fn insert(history: &History, plural: &str, kind: &str, name: &str, mut spec: Value) {
+    spec["clusterRef"] = json!({"name": "demo"});
+    let object = json!({
+        "apiVersion": "rocketcluster.io/v1beta1", "kind": kind, "spec": spec,
+        "metadata": {"name": name, "namespace": "shop", "uid": format!("uid-{name}"), "generation": 1},
+    });
+    history.fake.insert(plural, object);
+}
+
+async fn rest(history: &mut History) {
+    if let Err(RuleViolation { rule, what }) = history.come_to_rest().await {
+        panic!("{rule:?}: {what}\n{}", history.log.join("\n"));
+    }
+}
+
+fn lose_volume(history: &History, pod: &str) {
+    let mut state = history.fake.state();
+    state.delete("persistentvolumeclaims", &format!("data-{pod}"));
+    state.delete("pods", pod);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ordered_topic_returns_to_a_group_with_an_empty_volume() {
+    clock::start();
+    let mut history = History::new(0, 1);
+    history.apply_spec(json!({"mode": "multi-master", "broker": {"groups": 2}}));
+    let fifo = json!({"messageType": "FIFO"});
+    insert(&history, "rockettopics", "RocketTopic", "orders", fifo);
+    rest(&mut history).await;
+    history.edit_spec("broker.groups", json!(3));
+    rest(&mut history).await;
+    lose_volume(&history, "demo-broker-1-0");
+    rest(&mut history).await;
+
+    history.fake.restore();
+    history.model.note_new_cluster();
+    lose_volume(&history, "demo-broker-0-0");
+    rest(&mut history).await;
+    let state = history.fake.state();
+    let has = |group: usize| {
+        let own = state.stores.tables.get(&format!("demo-broker-{group}"));
+        own.is_some_and(|own| own.topics.contains_key("orders"))
+    };
+    assert_eq!([0, 1, 2].map(has), [true, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_secret_that_somebody_else_delivers_is_waited_for() {
+    clock::start();
+    let mut history = History::new(0, 1);
+    history.apply_spec(json!({"mode": "single-master", "broker": {"groups": 1}, "security": {"authentication": {}}}));
+    let spec = json!({"passwordSecretRef": {"name": "app-password"}});
+    insert(&history, "rocketusers", "RocketUser", "app", spec);
+    rest(&mut history).await;
+    let user = history.fake.get("rocketusers", "app").unwrap();
+    assert_eq!(user["status"]["conditions"][0]["reason"], "WaitsForSecret");
+}
