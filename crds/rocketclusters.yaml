@@ -7832,6 +7832,113 @@ spec:
                         type: string
                     type: object
                 type: object
+              tenants:
+                description: |-
+                  Other namespaces whose topics, consumer groups and users may refer to this cluster. Removing
+                  one revokes its users, and deletes no messages. Default: none.
+                items:
+                  description: A namespace that may use the cluster.
+                  properties:
+                    namespace:
+                      description: The namespace. The operator must watch it.
+                      maxLength: 63
+                      minLength: 1
+                      pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                      type: string
+                    prefix:
+                      description: |-
+                        All topics and consumer groups that begin with it belong to the tenant, and its users have
+                        such names, too. It ends with '-', such as `billing-`.
+                      maxLength: 32
+                      minLength: 2
+                      pattern: ^[a-z][-a-z0-9]*-$
+                      type: string
+                    quota:
+                      default:
+                        consumerGroups: 100
+                        queues: 1000
+                        topics: 100
+                        users: 20
+                      description: What the tenant may have. A lower quota takes nothing away that exists.
+                      properties:
+                        consumerGroups:
+                          default: 100
+                          description: Consumer groups, including those that were kept.
+                          format: int32
+                          maximum: 5000.0
+                          minimum: 0.0
+                          type: integer
+                        perUser:
+                          description: >-
+                            Limits of each user on each broker. The quota of a RocketUser can only lower
+                            them.
+                          properties:
+                            bytesInPerSecond:
+                              description: Bytes a second that producers may send.
+                              format: int64
+                              minimum: 1.0
+                              type: integer
+                            bytesOutPerSecond:
+                              description: Bytes a second that consumers may get.
+                              format: int64
+                              minimum: 1.0
+                              type: integer
+                            connections:
+                              description: Connections that may send or consume.
+                              format: int64
+                              minimum: 1.0
+                              type: integer
+                            messagesInPerSecond:
+                              description: Messages a second that producers may send.
+                              format: int64
+                              minimum: 1.0
+                              type: integer
+                            messagesOutPerSecond:
+                              description: Messages a second that consumers may get.
+                              format: int64
+                              minimum: 1.0
+                              type: integer
+                            waitingPolls:
+                              description: Pulls and pops that may wait. A push consumer has one for each queue.
+                              format: int64
+                              minimum: 1.0
+                              type: integer
+                          type: object
+                          x-kubernetes-map-type: atomic
+                        queues:
+                          default: 1000
+                          description: The sum of `queues` of these topics.
+                          format: int32
+                          minimum: 0.0
+                          type: integer
+                        topics:
+                          default: 100
+                          description: Topics, including those that were kept when their objects were deleted.
+                          format: int32
+                          maximum: 5000.0
+                          minimum: 0.0
+                          type: integer
+                        users:
+                          default: 20
+                          description: Users.
+                          format: int32
+                          maximum: 5000.0
+                          minimum: 0.0
+                          type: integer
+                      type: object
+                      x-kubernetes-map-type: atomic
+                  required:
+                  - namespace
+                  - prefix
+                  type: object
+                maxItems: 128
+                type: array
+                x-kubernetes-list-map-keys:
+                - namespace
+                x-kubernetes-list-type: map
+                x-kubernetes-validations:
+                - message: no prefix of a tenant may begin with that of another one
+                  rule: self.all(a, self.exists_one(b, b.prefix.startsWith(a.prefix)))
               updates:
                 default:
                   policy: Automatic

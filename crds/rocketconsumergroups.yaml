@@ -13,7 +13,7 @@ spec:
   scope: Namespaced
   versions:
   - additionalPrinterColumns:
-    - jsonPath: .spec.cluster
+    - jsonPath: .spec.clusterRef.name
       name: Cluster
       type: string
     - jsonPath: .status.name
@@ -44,11 +44,25 @@ spec:
               broadcasting:
                 description: "Whether its consumers may use the broadcasting mode. Default: true for a new group."
                 type: boolean
-              cluster:
-                description: The RocketCluster, in the same namespace. Cannot be changed.
-                maxLength: 41
-                minLength: 1
-                type: string
+              clusterRef:
+                description: The RocketCluster. Cannot be changed.
+                properties:
+                  name:
+                    description: The name of the RocketCluster.
+                    maxLength: 41
+                    minLength: 1
+                    type: string
+                  namespace:
+                    description: |-
+                      Its namespace. Default: that of this object. A cluster in another one must have the
+                      namespace of this object in spec.tenants.
+                    maxLength: 63
+                    minLength: 1
+                    pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                    type: string
+                required:
+                - name
+                type: object
               enabled:
                 description: "Whether the group may consume. Default: true for a new group."
                 type: boolean
@@ -128,12 +142,12 @@ spec:
                 - Delete
                 type: string
             required:
-            - cluster
+            - clusterRef
             type: object
             x-kubernetes-validations:
-            - fieldPath: .cluster
-              message: "spec.cluster cannot be changed, because offsets do not move to another cluster: create another RocketConsumerGroup"
-              rule: self.cluster == oldSelf.cluster
+            - fieldPath: .clusterRef
+              message: "spec.clusterRef cannot be changed, because offsets do not move to another cluster: create another RocketConsumerGroup"
+              rule: self.clusterRef == oldSelf.clusterRef
           status:
             default:
               observedGeneration: -1

@@ -13,7 +13,7 @@ spec:
   scope: Namespaced
   versions:
   - additionalPrinterColumns:
-    - jsonPath: .spec.cluster
+    - jsonPath: .spec.clusterRef.name
       name: Cluster
       type: string
     - jsonPath: .status.name
@@ -47,19 +47,32 @@ spec:
                 - Delete
                 - Compaction
                 type: string
-              cluster:
-                description: The RocketCluster, in the same namespace. Cannot be changed.
-                maxLength: 41
-                minLength: 1
-                type: string
-              liteTopicExpirationMinutes:
+              clusterRef:
+                description: The RocketCluster. Cannot be changed.
+                properties:
+                  name:
+                    description: The name of the RocketCluster.
+                    maxLength: 41
+                    minLength: 1
+                    type: string
+                  namespace:
+                    description: |-
+                      Its namespace. Default: that of this object. A cluster in another one must have the
+                      namespace of this object in spec.tenants.
+                    maxLength: 63
+                    minLength: 1
+                    pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                    type: string
+                required:
+                - name
+                type: object
+              liteTopicExpiration:
                 description: |-
-                  A lite topic is removed so many minutes after its last message, even if that is unread. -1
-                  keeps them all. Default: -1 for a new topic.
-                format: int32
-                maximum: 43200.0
-                minimum: -1.0
-                type: integer
+                  A lite topic is removed so long after its last message, even if that is unread. It is
+                  rounded up to minutes, and at most 30d. 0s keeps them all. Default: 0s for a new topic.
+                maxLength: 8
+                pattern: ^(0|[1-9][0-9]*)[smhd]$
+                type: string
               messageType:
                 description: |-
                   The kind of messages, which 5.x clients and tools check. Lite makes the topic a parent of
@@ -131,6 +144,7 @@ spec:
                     minimum: 1.0
                     type: integer
                 type: object
+                x-kubernetes-map-type: atomic
               topic:
                 description: "The name of the topic. Default: metadata.name. Cannot be changed."
                 maxLength: 127
@@ -145,18 +159,21 @@ spec:
                 - Delete
                 type: string
             required:
-            - cluster
+            - clusterRef
             type: object
             x-kubernetes-validations:
-            - fieldPath: .cluster
-              message: "spec.cluster cannot be changed, because messages do not move to another cluster: create another RocketTopic"
-              rule: self.cluster == oldSelf.cluster
+            - fieldPath: .clusterRef
+              message: "spec.clusterRef cannot be changed, because messages do not move to another cluster: create another RocketTopic"
+              rule: self.clusterRef == oldSelf.clusterRef
             - fieldPath: .cleanupPolicy
               message: "spec.cleanupPolicy cannot be changed, because brokers set it when they create a topic: create another topic"
               rule: "!has(self.cleanupPolicy) || !has(oldSelf.cleanupPolicy) || self.cleanupPolicy == oldSelf.cleanupPolicy"
-            - fieldPath: .liteTopicExpirationMinutes
+            - fieldPath: .liteTopicExpiration
               message: "only lite topics expire: set spec.messageType to Lite, or remove this field"
-              rule: "!has(self.liteTopicExpirationMinutes) || (has(self.messageType) && self.messageType == 'Lite')"
+              rule: "!has(self.liteTopicExpiration) || (has(self.messageType) && self.messageType == 'Lite')"
+            - fieldPath: .liteTopicExpiration
+              message: spec.liteTopicExpiration may be at most 30d; with 0s, lite topics never expire
+              rule: "!has(self.liteTopicExpiration) || (self.liteTopicExpiration.endsWith('d') ? self.liteTopicExpiration.matches('^([12]?[0-9]|30)d$') : duration(self.liteTopicExpiration) <= duration('720h'))"
             - fieldPath: .topic
               message: "topics that begin with %RETRY% or %DLQ% belong to consumer groups, and brokers create them: choose another name"
               rule: "!has(self.topic) || !(self.topic.startsWith('%RETRY%') || self.topic.startsWith('%DLQ%'))"

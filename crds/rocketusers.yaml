@@ -15,7 +15,7 @@ spec:
   scope: Namespaced
   versions:
   - additionalPrinterColumns:
-    - jsonPath: .spec.cluster
+    - jsonPath: .spec.clusterRef.name
       name: Cluster
       type: string
     - jsonPath: .status.name
@@ -45,18 +45,46 @@ spec:
           spec:
             description: A user of a RocketCluster.
             properties:
+              bindingSecretRef:
+                description: |-
+                  The Secret that the operator writes for the application: username, password, addresses and
+                  certificates. Default: NAME-rocketmq-user.
+                properties:
+                  name:
+                    description: The name of a Secret in the namespace of this object.
+                    maxLength: 253
+                    minLength: 1
+                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                    type: string
+                required:
+                - name
+                type: object
               clientCertificate:
                 description: |-
                   Whether the Secret also has a client certificate, in tls.crt and tls.key. The cluster needs
-                  spec.security.tls without secretName.
+                  the operator's own CA.
                 type: boolean
-              cluster:
+              clusterRef:
                 description: |-
-                  The RocketCluster, in the same namespace. It needs spec.security.authentication. Cannot be
+                  The RocketCluster. It needs spec.security.authentication. Cannot be
                   changed.
-                maxLength: 41
-                minLength: 1
-                type: string
+                properties:
+                  name:
+                    description: The name of the RocketCluster.
+                    maxLength: 41
+                    minLength: 1
+                    type: string
+                  namespace:
+                    description: |-
+                      Its namespace. Default: that of this object. A cluster in another one must have the
+                      namespace of this object in spec.tenants.
+                    maxLength: 63
+                    minLength: 1
+                    pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                    type: string
+                required:
+                - name
+                type: object
               consume:
                 description: |-
                   Topics that the user may consume, with a consumer group of consumerGroups. Names may end
@@ -97,6 +125,27 @@ spec:
                     maximum: 7776000.0
                     minimum: 0.0
                     type: integer
+                type: object
+              passwordSecretRef:
+                description: |-
+                  A Secret of yours with the password. The operator waits for it, and never creates or changes
+                  it. Default: the operator makes a password.
+                properties:
+                  key:
+                    default: password
+                    description: The key with the password.
+                    maxLength: 253
+                    minLength: 1
+                    pattern: ^[-._a-zA-Z0-9]+$
+                    type: string
+                  name:
+                    description: The name of a Secret in the namespace of this object.
+                    maxLength: 253
+                    minLength: 1
+                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                    type: string
+                required:
+                - name
                 type: object
               permissions:
                 description: |-
@@ -201,14 +250,7 @@ spec:
                     minimum: 1.0
                     type: integer
                 type: object
-              secretName:
-                description: |-
-                  The Secret with username and password. If it exists, its password is used. Default:
-                  NAME-rocketmq-user.
-                maxLength: 253
-                minLength: 1
-                pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
-                type: string
+                x-kubernetes-map-type: atomic
               superUser:
                 default: false
                 description: Whether the user may do everything.
@@ -220,12 +262,12 @@ spec:
                 pattern: ^[a-zA-Z0-9._-]+$
                 type: string
             required:
-            - cluster
+            - clusterRef
             type: object
             x-kubernetes-validations:
-            - fieldPath: .cluster
-              message: "spec.cluster cannot be changed: create another RocketUser"
-              rule: self.cluster == oldSelf.cluster
+            - fieldPath: .clusterRef
+              message: "spec.clusterRef cannot be changed: create another RocketUser"
+              rule: self.clusterRef == oldSelf.clusterRef
           status:
             default:
               observedGeneration: -1
@@ -322,6 +364,8 @@ spec:
           rule: "(has(self.spec.user) ? self.spec.user : self.metadata.name) == (has(oldSelf.spec.user) ? oldSelf.spec.user : oldSelf.metadata.name)"
         - message: "admin and rocketcluster are users of the RocketCluster itself: choose another name with spec.user"
           rule: "!((has(self.spec.user) ? self.spec.user : self.metadata.name).matches('^(admin|rocketcluster(-[0-9]+)?)$'))"
+        - message: "spec.passwordSecretRef names the Secret that the operator writes: give one of the two another name"
+          rule: "!has(self.spec.passwordSecretRef) || self.spec.passwordSecretRef.name != (has(self.spec.bindingSecretRef) ? self.spec.bindingSecretRef.name : self.metadata.name + '-rocketmq-user')"
     served: true
     storage: true
     subresources:

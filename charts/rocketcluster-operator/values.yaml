@@ -21,6 +21,7 @@ aggregatedRoles:
   create: true          # lets the roles admin and edit of a namespace change RocketClusters, and view read them
 
 # Namespaces to watch; empty: all. With a list, the operator needs no cluster-wide permissions for workloads.
+# The list must also have the namespaces of tenants.
 watchNamespaces: []
 
 # Defaults for the pods of all clusters

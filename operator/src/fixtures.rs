@@ -371,6 +371,10 @@ impl FakeKube {
             segments.get(at + 3).copied(),
             segments.get(at + 4).copied(),
         );
+        // The objects of other namespaces have plurals such as `billing/secrets`.
+        let qualified = format!("{}/{plural}", segments[at + 1]);
+        let is_elsewhere = segments[at + 1] != NAMESPACE && plural != "events";
+        let plural = if is_elsewhere { &qualified } else { plural };
         let plural = bad_changes::plural_of(plural, name, &body);
         let fault = self.inject_fault(parts.method == Method::GET);
         let mut state = self.state();

@@ -23,6 +23,7 @@ mod scaling;
 mod scenarios;
 mod security;
 mod stats;
+mod tenants;
 mod topics;
 
 use std::num::NonZero;

@@ -50,6 +50,7 @@ use crate::resilience::{
 };
 use crate::scaling::a_group_comes_and_goes_while_messages_flow;
 use crate::security::users_sign_in_and_others_are_refused;
+use crate::tenants::a_tenant_keeps_to_its_prefix;
 use crate::topics::{objects_are_deleted_without_an_operator, topics_and_groups_are_objects};
 
 /// The address for applications in the same namespace.
@@ -100,6 +101,7 @@ scenarios! {
     users_sign_in_and_others_are_refused;
     credentials_are_renewed_under_load;
     topics_and_groups_are_objects;
+    a_tenant_keeps_to_its_prefix;
     the_same_file_restores_a_lost_namespace;
     a_cluster_takes_over_from_apache_masters;
     a_new_dledger_group_begins_with_the_backup_of_another;

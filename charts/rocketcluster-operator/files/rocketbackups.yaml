@@ -13,7 +13,7 @@ spec:
   scope: Namespaced
   versions:
   - additionalPrinterColumns:
-    - jsonPath: .spec.cluster
+    - jsonPath: .spec.clusterRef.name
       name: Cluster
       type: string
     - jsonPath: .status.phase
@@ -46,21 +46,31 @@ spec:
           spec:
             description: A backup of all broker groups of a RocketCluster.
             properties:
-              cluster:
+              clusterRef:
                 description: The RocketCluster, in the same namespace. It must have broker.backup.
-                maxLength: 41
-                minLength: 1
-                type: string
+                properties:
+                  name:
+                    description: The name of a RocketCluster in the namespace of this object.
+                    maxLength: 41
+                    minLength: 1
+                    type: string
+                required:
+                - name
+                type: object
               keep:
                 description: |-
                   How long the backup is kept, for example 30d. Then the operator deletes this object.
                   Default: for ever.
-                maxLength: 5
-                pattern: ^[1-9][0-9]*[smhd]$
+                maxLength: 8
+                pattern: ^(0|[1-9][0-9]*)[smhd]$
                 type: string
             required:
-            - cluster
+            - clusterRef
             type: object
+            x-kubernetes-validations:
+            - fieldPath: .keep
+              message: spec.keep must be longer than 0; without it, the backup is kept for ever
+              rule: "!has(self.keep) || !self.keep.startsWith('0')"
           status:
             default:
               observedGeneration: -1

@@ -34,6 +34,7 @@ impl SpecHash {
             access,
             security,
             console: _,
+            tenants: _,
             network_policy: _,
             paused: _,
             hibernated: _,

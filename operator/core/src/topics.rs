@@ -12,6 +12,7 @@
 pub mod accounts;
 mod patch;
 mod placement;
+pub mod tenants;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,14 +27,17 @@ use self::patch::{ConsumerGroupPatch, DELETE, MetadataPatch, TopicPatch, UserPat
 pub use self::placement::{TopicPlacements, place_ordered_topics};
 use self::placement::{awaits_all_groups, template};
 use crate::api::{
-    CleanupPolicy, DurationSpec, MessageType, MetadataResourceStatus, OrderPlacement,
-    PasswordSecretReference, RocketConsumerGroup, RocketTopic, RocketUser, RocketUserSpec,
-    TopicPermission, VolumeRetentionPolicy,
+    CleanupPolicy, ClusterReference, DurationSpec, MessageType, MetadataResourceStatus,
+    OrderPlacement, PasswordSecretReference, RocketConsumerGroup, RocketTopic, RocketUser,
+    RocketUserSpec, TopicPermission, VolumeRetentionPolicy,
 };
 use crate::names;
 use crate::plan::scaling::{COMPACTION, FIFO};
 use crate::status::{ConditionUpdate, READY, RECONCILING, STALLED, condition};
 use crate::text::list;
+
+/// The group with which tools and the console read messages.
+const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 
 /// Topics, consumer groups or users of a broker, by name.
 pub type BrokerMetadataTable = BTreeMap<String, BrokerMetadataEntry>;
@@ -56,7 +60,8 @@ impl MetadataResourceKind {
         }
     }
 
-    fn resource(self) -> &'static str {
+    /// The kind of the object.
+    pub fn resource(self) -> &'static str {
         match self {
             Self::Topic => "RocketTopic",
             Self::ConsumerGroup => "RocketConsumerGroup",
@@ -78,6 +83,11 @@ impl MetadataResourceKind {
 pub struct DesiredMetadata {
     /// `metadata.name`.
     pub object: String,
+    pub namespace: String,
+    /// Whether its cluster is in another namespace.
+    pub is_tenant: bool,
+    /// Whether its name has not been recorded for its namespace before: see [`tenants`].
+    has_new_claim: bool,
     pub uid: Option<String>,
     pub created: Option<Time>,
     pub generation: Option<i64>,
@@ -101,14 +111,30 @@ pub enum MetadataProblem {
     /// Another program may still deliver it.
     WaitsForSecret(String),
     SecretNotUsable(String),
+    /// A tenant asks for what it may not have.
+    NotAllowed(String),
+    QuotaExceeded(String),
+    WaitsForBrokers(String),
 }
 
 impl MetadataProblem {
-    fn conditions(&self) -> Vec<ConditionUpdate> {
-        let (outlook, reason, message) = match self {
+    /// The condition that is true meanwhile, its reason and its message.
+    fn parts(&self) -> (&'static str, &'static str, &str) {
+        match self {
             Self::WaitsForSecret(message) => (RECONCILING, "WaitsForSecret", message),
             Self::SecretNotUsable(message) => (STALLED, "SecretNotUsable", message),
-        };
+            Self::NotAllowed(message) => (STALLED, "NotAllowed", message),
+            Self::QuotaExceeded(message) => (STALLED, "QuotaExceeded", message),
+            Self::WaitsForBrokers(message) => (RECONCILING, "WaitsForBrokers", message),
+        }
+    }
+
+    pub fn message(&self) -> &str {
+        self.parts().2
+    }
+
+    fn conditions(&self) -> Vec<ConditionUpdate> {
+        let (outlook, reason, message) = self.parts();
         vec![
             ConditionUpdate::new(READY, false, reason, message),
             ConditionUpdate::new(outlook, true, reason, message),
@@ -119,16 +145,15 @@ impl MetadataProblem {
 /// A kind of object that stands for something in the brokers.
 pub trait MetadataCustomResource {
     const KIND: MetadataResourceKind;
-    /// The name of its RocketCluster.
-    fn cluster(&self) -> &str;
+    fn cluster(&self) -> &ClusterReference;
     fn declaration(&self) -> DesiredMetadata;
 }
 
 impl MetadataCustomResource for RocketTopic {
     const KIND: MetadataResourceKind = MetadataResourceKind::Topic;
 
-    fn cluster(&self) -> &str {
-        &self.spec.cluster_ref.name
+    fn cluster(&self) -> &ClusterReference {
+        &self.spec.cluster_ref
     }
 
     fn declaration(&self) -> DesiredMetadata {
@@ -164,6 +189,7 @@ impl MetadataCustomResource for RocketTopic {
         });
         declaration(
             &self.metadata,
+            &spec.cluster_ref,
             spec.topic.as_ref(),
             patch,
             spec.when_deleted,
@@ -183,8 +209,8 @@ fn expiration_minutes(expiration: DurationSpec) -> i64 {
 impl MetadataCustomResource for RocketConsumerGroup {
     const KIND: MetadataResourceKind = MetadataResourceKind::ConsumerGroup;
 
-    fn cluster(&self) -> &str {
-        &self.spec.cluster_ref.name
+    fn cluster(&self) -> &ClusterReference {
+        &self.spec.cluster_ref
     }
 
     fn declaration(&self) -> DesiredMetadata {
@@ -199,6 +225,7 @@ impl MetadataCustomResource for RocketConsumerGroup {
         });
         declaration(
             &self.metadata,
+            &spec.cluster_ref,
             spec.group.as_ref(),
             patch,
             spec.when_deleted,
@@ -209,6 +236,7 @@ impl MetadataCustomResource for RocketConsumerGroup {
 
 fn declaration(
     meta: &ObjectMeta,
+    cluster: &ClusterReference,
     name: Option<&String>,
     patch: MetadataPatch,
     when_deleted: VolumeRetentionPolicy,
@@ -217,6 +245,9 @@ fn declaration(
     let object = meta.name.clone().unwrap_or_default();
     DesiredMetadata {
         name: name.unwrap_or(&object).clone(),
+        namespace: meta.namespace.clone().unwrap_or_default(),
+        is_tenant: cluster.namespace.is_some() && cluster.namespace != meta.namespace,
+        has_new_claim: false,
         uid: meta.uid.clone(),
         created: meta.creation_timestamp.clone(),
         generation: meta.generation,
@@ -234,8 +265,8 @@ fn declaration(
 impl MetadataCustomResource for RocketUser {
     const KIND: MetadataResourceKind = MetadataResourceKind::User;
 
-    fn cluster(&self) -> &str {
-        &self.spec.cluster_ref.name
+    fn cluster(&self) -> &ClusterReference {
+        &self.spec.cluster_ref
     }
 
     fn declaration(&self) -> DesiredMetadata {
@@ -257,6 +288,7 @@ impl MetadataCustomResource for RocketUser {
             },
             ..declaration(
                 &self.metadata,
+                &spec.cluster_ref,
                 spec.user.as_ref(),
                 patch,
                 VolumeRetentionPolicy::Delete,
@@ -271,7 +303,7 @@ fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
     let tools = if spec.consume.is_empty() {
         Vec::new()
     } else {
-        vec!["TOOLS_CONSUMER".to_owned()]
+        vec![TOOLS_GROUP.to_owned()]
     };
     let mut all = BTreeMap::new();
     for (names, kind, action) in [
@@ -320,6 +352,9 @@ fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
 pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata {
     DesiredMetadata {
         object: secret.to_owned(),
+        namespace: String::new(),
+        is_tenant: false,
+        has_new_claim: false,
         uid: None,
         // This makes it the oldest.
         created: None,
@@ -341,6 +376,16 @@ pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata
 }
 
 impl DesiredMetadata {
+    /// Namespace and name of the object.
+    pub fn id(&self) -> (String, String) {
+        (self.namespace.clone(), self.object.clone())
+    }
+
+    /// Of several objects with one name in RocketMQ, the lowest counts.
+    fn rank(&self) -> (bool, Option<&Time>, &str) {
+        (self.is_tenant, self.created.as_ref(), &self.object)
+    }
+
     /// Adds the password of a user.
     pub fn set_password(&mut self, password: &str) {
         if let MetadataPatch::User(user) = &mut self.patch {
@@ -471,15 +516,13 @@ pub fn plan(
     plan
 }
 
-/// The oldest object of each name. Objects of the same second are ordered by their names.
+/// The oldest object of each name; those of tenants come last. Objects of the same second are
+/// ordered by their names.
 pub fn owners(declarations: &[DesiredMetadata]) -> BTreeMap<&str, &DesiredMetadata> {
     let mut owners: BTreeMap<&str, &DesiredMetadata> = BTreeMap::new();
-    fn age(declaration: &DesiredMetadata) -> (Option<&Time>, &str) {
-        (declaration.created.as_ref(), &declaration.object)
-    }
     for declaration in declarations {
         let owner = owners.entry(&declaration.name).or_insert(declaration);
-        if age(declaration) < age(owner) {
+        if declaration.rank() < owner.rank() {
             *owner = declaration;
         }
     }
@@ -550,12 +593,16 @@ pub fn status(
 ) -> MetadataResourceStatus {
     let (name, noun) = (&declaration.name, kind.noun());
     let owner = owners.get(name.as_str());
-    if let Some(owner) = owner.filter(|owner| owner.object != declaration.object) {
+    if let Some(owner) = owner.filter(|owner| owner.id() != declaration.id()) {
+        let other = if owner.is_tenant == declaration.is_tenant {
+            let (resource, object) = (kind.resource(), &owner.object);
+            format!("{resource} {object}, which is older: delete one of the two")
+        } else {
+            "the namespace of the RocketCluster: choose another name".to_owned()
+        };
         let message = format!(
-            "{}: the {noun} {name} belongs to {} {}, which is older: delete one of the two",
-            kind.name_field(),
-            kind.resource(),
-            owner.object
+            "{}: the {noun} {name} belongs to {other}",
+            kind.name_field()
         );
         let ready = ConditionUpdate::new(READY, false, "NotTheOldest", &message);
         let stalled = ConditionUpdate::new(STALLED, true, "NotTheOldest", &message);

@@ -386,6 +386,9 @@ pub fn validate(
     check_windows(&spec.updates, &mut problems);
     check_access(spec, groups, &mut problems);
     check_egress(spec, &mut problems);
+    for (index, conflict) in crate::topics::tenants::conflicts(cluster) {
+        problems.add(format!("spec.tenants[{index}]"), conflict);
+    }
     for key in spec.labels.keys().filter(|key| is_reserved(key)) {
         problems.add("spec.labels", format!("{key} belongs to the operator"));
     }

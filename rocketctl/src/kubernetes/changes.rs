@@ -10,6 +10,7 @@ use operator_core::build::{LABEL_CLUSTER, build};
 use operator_core::plan::desired_pods;
 use operator_core::plan::forecast::forecast;
 use operator_core::status::PROGRESSING;
+use operator_core::topics::MetadataCustomResource as _;
 use operator_core::validate::{OperatorDefaults, validate};
 use serde_json::{Value, from_value};
 
@@ -95,7 +96,8 @@ fn ordered_topics(cluster: &str, topics: &[RocketTopic]) -> BTreeMap<String, i32
             .0
             .parse()
             .ok()?;
-        (is_ordered && spec.cluster_ref.name == cluster).then_some((status.name.clone()?, groups))
+        let is_own = spec.cluster_ref.name == cluster && !topic.declaration().is_tenant;
+        (is_ordered && is_own).then_some((status.name.clone()?, groups))
     };
     topics.iter().filter_map(placement).collect()
 }

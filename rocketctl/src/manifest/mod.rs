@@ -49,21 +49,21 @@ pub(crate) struct ClusterManifest {
     pub(crate) topics_groups_and_users: ManifestTopicsGroupsAndUsers,
     /// Secrets of the same file.
     pub(crate) secrets: KubeSecretsByName,
-    /// Problems of objects that name a cluster which is not in the file. On Kubernetes it may exist
-    /// nevertheless.
-    unknown_cluster_ref_problems: Vec<String>,
+    /// Problems of the other objects, for example that their cluster or Secret is not in the file.
+    /// On Kubernetes it may exist nevertheless.
+    object_problems: Vec<String>,
     /// Keys that the servers do not know.
     pub(crate) warnings: Vec<String>,
 }
 
 impl ClusterManifest {
-    /// Refuses objects of clusters that are not in the file. A local cluster that ignored them
-    /// would delete their users.
+    /// Refuses objects that cannot be applied, such as those of clusters that are not in the file.
+    /// A local cluster that ignored them would delete their users.
     pub(crate) fn check_owners(&self, path: &Path) -> Result<()> {
-        if self.unknown_cluster_ref_problems.is_empty() {
+        if self.object_problems.is_empty() {
             Ok(())
         } else {
-            Err(validation_error(path, &self.unknown_cluster_ref_problems))
+            Err(validation_error(path, &self.object_problems))
         }
     }
 
@@ -187,10 +187,16 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     let (mut declared, mut secrets) = (Vec::new(), KubeSecretsByName::new());
     for mut object in others {
         let kind = object["kind"].as_str().unwrap_or_default().to_owned();
+        let home = &value["metadata"]["namespace"];
         if kind == "Secret" {
-            let read = secrets::parse_secret(object)
+            let namespace = object["metadata"]["namespace"].as_str();
+            let tenant = namespace.filter(|own| home != own).map(str::to_owned);
+            let (mut name, data) = secrets::parse_secret(object)
                 .map_err(|problem| ManifestProblems::one(format!("Secret: {problem}")))?;
-            secrets.extend([read]);
+            if let Some(tenant) = tenant {
+                name = metadata::tenant_secret(&tenant, &name);
+            }
+            secrets.insert(name, data);
             continue;
         }
         if !["RocketTopic", "RocketConsumerGroup", "RocketUser"].contains(&kind.as_str()) {
@@ -202,10 +208,17 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
         validate_against_crd(&object, None).map_err(|problems| {
             ManifestProblems::all(problems.0.iter().map(|p| format!("{title}: {p}")))
         })?;
+        if let Some(metadata) = object["metadata"].as_object_mut() {
+            metadata.entry("namespace").or_insert_with(|| home.clone());
+        }
         declared.push(object);
     }
     let cluster: RocketCluster =
         serde_json::from_value(value.clone()).map_err(ManifestProblems::one)?;
+    let mut object_problems = Vec::new();
+    let topics =
+        ManifestTopicsGroupsAndUsers::from_objects(&cluster, &declared, &mut object_problems)?;
+    topics.add_user_secrets(&mut secrets, &mut object_problems);
     // No image is pulled; the names only have to be valid.
     let defaults = OperatorDefaults {
         repository: "local".to_owned(),
@@ -239,8 +252,6 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     }
     check_broker_config(&cluster, &mut warnings)?;
     check_name_server_config(&cluster, &mut warnings)?;
-    let topics = ManifestTopicsGroupsAndUsers::from_objects(&cluster.name, &declared)?;
-    topics.add_user_secrets(&mut secrets)?;
     if cluster.security.authentication.is_none()
         && let Some(user) = topics.users().into_values().next()
     {
@@ -248,7 +259,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
         warnings.push(format!("the user {user} is not created: {why}"));
     }
     Ok(ClusterManifest {
-        unknown_cluster_ref_problems: metadata::foreign_objects(&cluster.name, &declared),
+        object_problems,
         topics_groups_and_users: topics,
         secrets,
         resource: value,
@@ -630,12 +641,37 @@ mod tests {
             "{}---\n{{apiVersion: rocketcluster.io/v1beta1, kind: RocketUser, metadata: {{name: app}}, spec: {{clusterRef: {{name: demo}}, passwordSecretRef: {{name: vault}}}}}}\n",
             cluster("{mode: single-master, security: {authentication: {}}}")
         );
-        assert!(problem(&user).ends_with("it must be in the same file"));
+        let missing = parse(&user, None).unwrap().object_problems;
+        assert!(missing[0].ends_with("it must be in the same file"));
         let secret = "{kind: Secret, metadata: {name: vault}, stringData: {password: mine}}";
         let manifest = parse(&format!("{user}---\n{secret}\n"), None).unwrap();
         assert_eq!(manifest.secrets["app-rocketmq-user"]["password"], "mine");
         let same = user.replace("vault", "app-rocketmq-user");
         assert!(problem(&same).contains("the Secret that the operator writes"));
+    }
+
+    #[test]
+    fn tenants_of_the_same_file_have_the_same_limits() {
+        let page = include_str!("../../../docs/tenants.md");
+        let example = page.split("```").nth(1).unwrap().trim_start_matches("yaml");
+        let manifest = parse(example, None).unwrap();
+        assert_eq!(manifest.object_problems, [""; 0]);
+        let users = manifest.topics_groups_and_users.users();
+        assert_eq!(users["billing_billing-app-rocketmq-user"], "billing-app");
+        for (from, to, sentence) in [
+            ("[billing-*]", "[orders]", "Topic:orders"),
+            (
+                "- namespace: billing",
+                "- namespace: other",
+                "not in spec.tenants",
+            ),
+            ("topics: 50", "topics: 0", "0 topics"),
+        ] {
+            let problems = parse(&example.replace(from, to), None)
+                .unwrap()
+                .object_problems;
+            assert!(problems[0].contains(sentence), "{problems:?}");
+        }
     }
 
     #[test]

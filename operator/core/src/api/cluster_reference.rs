@@ -10,3 +10,18 @@ pub struct LocalClusterReference {
     #[schemars(length(min = 1, max = 41))]
     pub name: String,
 }
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
+pub struct ClusterReference {
+    /// The name of the RocketCluster.
+    #[schemars(length(min = 1, max = 41))]
+    pub name: String,
+    /// Its namespace. Default: that of this object. A cluster in another one must have the
+    /// namespace of this object in spec.tenants.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(
+        length(min = 1, max = 63),
+        regex(pattern = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$")
+    )]
+    pub namespace: Option<String>,
+}

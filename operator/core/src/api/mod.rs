@@ -22,13 +22,14 @@ mod scaling;
 mod secret_reference;
 mod security;
 mod status;
+mod tenants;
 mod updates;
 
 use std::collections::BTreeMap;
 
 pub use access::{ExternalAccessSpec, ExternalAccessType, ExternalTrafficPolicy, IpFamilyPolicy};
 pub use backup::{BackupSpec, RestoreDrillSpec, RestoreDrillStatus, RestoreSpec};
-pub use cluster_reference::LocalClusterReference;
+pub use cluster_reference::{ClusterReference, LocalClusterReference};
 pub use console::{AuthProxySpec, ConsoleIngressSpec, ConsoleSpec, ConsoleStatus};
 pub use disruption_budget::DisruptionBudgetSpec;
 pub use duration::{DurationSpec, ParseDurationError};
@@ -68,6 +69,7 @@ pub use status::{
     BrokerGroupStatus, BrokerStatus, BrokerStatusRole, ClusterWaitStatus, GrpcEndpointStatus,
     NameServerPodStatus, NameServersStatus, PodPlacement, RocketClusterStatus,
 };
+pub use tenants::{TenantQuotaSpec, TenantSpec};
 pub use updates::{ClusterUpdatesSpec, DayOfWeek, MaintenanceWindow, UpdatePolicy};
 
 /// API group of everything here.

@@ -26,6 +26,7 @@ use super::pod::PodOverrides;
 use super::scaling::ScaleInSpec;
 use super::security::SecuritySpec;
 use super::status::RocketClusterStatus;
+use super::tenants::{MAX_TENANTS, TenantSpec};
 use super::updates::ClusterUpdatesSpec;
 
 /// The most broker groups. It limits the digits of a group's number in names.
@@ -130,6 +131,16 @@ pub struct RocketClusterSpec {
     /// Users, permissions and TLS. Default: whoever reaches the servers may do everything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub security: Option<SecuritySpec>,
+    /// Other namespaces whose topics, consumer groups and users may refer to this cluster. Removing
+    /// one revokes its users, and deletes no messages. Default: none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(
+        length(max = MAX_TENANTS),
+        extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["namespace"])
+    )]
+    #[x_kube(validation = Rule::new("self.all(a, self.exists_one(b, b.prefix.startsWith(a.prefix)))")
+        .message("no prefix of a tenant may begin with that of another one"))]
+    pub tenants: Vec<TenantSpec>,
     /// A NetworkPolicy for the pods.
     #[serde(default)]
     pub network_policy: NetworkPolicySpec,

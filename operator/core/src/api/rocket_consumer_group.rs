@@ -7,7 +7,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::cluster_reference::LocalClusterReference;
+use super::cluster_reference::ClusterReference;
 use super::metadata_status::MetadataResourceStatus;
 use super::rocket_cluster::VolumeRetentionPolicy;
 
@@ -41,7 +41,7 @@ use super::rocket_cluster::VolumeRetentionPolicy;
 #[serde(rename_all = "camelCase")]
 pub struct RocketConsumerGroupSpec {
     /// The RocketCluster. Cannot be changed.
-    pub cluster_ref: LocalClusterReference,
+    pub cluster_ref: ClusterReference,
     /// The name of the consumer group. Default: metadata.name. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 255), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]

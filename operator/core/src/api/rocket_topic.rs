@@ -7,7 +7,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::cluster_reference::LocalClusterReference;
+use super::cluster_reference::ClusterReference;
 use super::duration::DurationSpec;
 use super::metadata_status::MetadataResourceStatus;
 use super::quota::QuotaSpec;
@@ -53,7 +53,7 @@ use super::rocket_cluster::VolumeRetentionPolicy;
 #[serde(rename_all = "camelCase")]
 pub struct RocketTopicSpec {
     /// The RocketCluster. Cannot be changed.
-    pub cluster_ref: LocalClusterReference,
+    pub cluster_ref: ClusterReference,
     /// The name of the topic. Default: metadata.name. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 127), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]

@@ -7,7 +7,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::cluster_reference::LocalClusterReference;
+use super::cluster_reference::ClusterReference;
 use super::metadata_status::MetadataResourceStatus;
 use super::quota::QuotaSpec;
 use super::secret_reference::{PasswordSecretReference, SecretReference};
@@ -47,7 +47,7 @@ use super::security::RenewalSpec;
 pub struct RocketUserSpec {
     /// The RocketCluster. It needs spec.security.authentication. Cannot be
     /// changed.
-    pub cluster_ref: LocalClusterReference,
+    pub cluster_ref: ClusterReference,
     /// The name of the user. Default: metadata.name. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253), regex(pattern = r"^[a-zA-Z0-9._-]+$"))]

@@ -57,10 +57,14 @@ pub fn predecessors(account: &str) -> impl Iterator<Item = String> {
 
 impl DesiredMetadata {
     /// The accounts that all brokers had last for this very object. Only it may get their
-    /// passwords.
+    /// passwords. A tenant may be able to write its status, so it can name no other user's.
     pub fn credentials(&self) -> Option<&UserCredentialsStatus> {
         let credentials = self.status.as_ref()?.credentials.as_ref()?;
-        (Some(&credentials.uid) == self.uid.as_ref()).then_some(credentials)
+        let mut accounts =
+            std::iter::once(&credentials.username).chain(&credentials.previous_username);
+        let are_own = accounts.all(|account| split(account).0 == split(&self.name).0);
+        (Some(&credentials.uid) == self.uid.as_ref() && are_own && !self.has_new_claim)
+            .then_some(credentials)
     }
 
     /// [`Self::credentials`] without the accounts that are revoked. The status records a revocation

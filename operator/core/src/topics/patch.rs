@@ -13,7 +13,7 @@ use crate::plan::scaling::{CLEANUP_POLICY, MESSAGE_TYPE};
 /// Topics without the attribute have this cleanup policy.
 pub(super) const DELETE: &str = "DELETE";
 /// Number of queues of a new topic whose object says nothing about it; the same as in mqadmin.
-const NEW_TOPIC_QUEUES: i32 = 8;
+pub(super) const NEW_TOPIC_QUEUES: i32 = 8;
 
 /// A topic, consumer group or user in a broker.
 #[derive(Clone, Debug, PartialEq)]

@@ -20,17 +20,19 @@ use super::pass::MetadataCheckpoint;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct MetadataSetKey {
     pub(super) kind: MetadataResourceKind,
+    /// That of the cluster. The objects of tenants are in others.
     pub(super) namespace: String,
     pub(super) cluster: String,
 }
 
 /// Kind, namespace and name of an object.
 type ObjectKey = (MetadataResourceKind, String, String);
+/// The name of an object in RocketMQ, and its [`DesiredMetadata::id`].
+type RowKey = (String, (String, String));
 
 #[derive(Default)]
 struct MetadataSet {
-    /// By their name in RocketMQ, and their own.
-    objects: BTreeMap<(String, String), DesiredMetadata>,
+    objects: BTreeMap<RowKey, DesiredMetadata>,
     /// Names in RocketMQ whose objects have come, changed or gone.
     changed: BTreeSet<String>,
     checkpoint: Option<MetadataCheckpoint>,
@@ -46,10 +48,13 @@ struct MetadataIndex {
 }
 
 impl MetadataIndex {
-    /// `None` without a watch.
-    fn is_synced(&self, key: &MetadataSetKey) -> Option<bool> {
-        let of = |namespace| self.watches.get(&(key.kind, namespace)).copied();
-        of(None).or_else(|| of(Some(key.namespace.clone())))
+    fn has_watch(&self, kind: MetadataResourceKind) -> bool {
+        self.watches.keys().any(|(watched, _)| *watched == kind)
+    }
+
+    fn is_loading(&self, kind: MetadataResourceKind, namespace: &str) -> bool {
+        let of = |namespace| self.watches.get(&(kind, namespace)).copied();
+        of(None).or_else(|| of(Some(namespace.to_owned()))) == Some(false)
     }
 
     /// Stores or removes an object. Returns the sets that have changed.
@@ -67,7 +72,8 @@ impl MetadataIndex {
         let mut changed = Vec::new();
         if let Some((key, name)) = self.places.remove(&object) {
             let set = self.sets.entry(key.clone()).or_default();
-            set.objects.remove(&(name.clone(), object.2.clone()));
+            set.objects
+                .remove(&(name.clone(), (object.1.clone(), object.2.clone())));
             set.changed.insert(name);
             changed.push(key);
         }
@@ -83,8 +89,8 @@ impl MetadataIndex {
     }
 }
 
-fn row_key(declaration: &DesiredMetadata) -> (String, String) {
-    (declaration.name.clone(), declaration.object.clone())
+fn row_key(declaration: &DesiredMetadata) -> RowKey {
+    (declaration.name.clone(), declaration.id())
 }
 
 /// See the description of this file. Without watches nothing is remembered.
@@ -101,9 +107,9 @@ impl MetadataObjectCache {
         *self.lock() = MetadataIndex::default();
     }
 
-    /// Whether a watch has begun, and has not listed all objects yet.
+    /// Whether the watch of the cluster's namespace has begun, and has not listed all objects yet.
     pub(super) fn is_loading(&self, key: &MetadataSetKey) -> bool {
-        self.lock().is_synced(key) == Some(false)
+        self.lock().is_loading(key.kind, &key.namespace)
     }
 
     pub(super) fn has_objects(&self, key: &MetadataSetKey) -> bool {
@@ -112,26 +118,32 @@ impl MetadataObjectCache {
         set.is_some_and(|set| !set.objects.is_empty())
     }
 
-    /// The objects with these names in RocketMQ, or all. `None` without a watch.
+    /// The objects with these names in RocketMQ, or all. `None` without a watch. A tenant whose
+    /// first list is not complete has none, and holds up no other.
     pub(super) fn objects(
         &self,
         key: &MetadataSetKey,
         names: Option<&BTreeSet<String>>,
     ) -> Option<Vec<DesiredMetadata>> {
         let index = self.lock();
-        index.is_synced(key)?;
+        if !index.has_watch(key.kind) {
+            return None;
+        }
+        let is_listed = |object: &&DesiredMetadata| {
+            !object.is_tenant || !index.is_loading(key.kind, &object.namespace)
+        };
         let Some(set) = index.sets.get(key) else {
             return Some(Vec::new());
         };
         let Some(names) = names else {
-            return Some(set.objects.values().cloned().collect());
+            return Some(set.objects.values().filter(is_listed).cloned().collect());
         };
         let named = names.iter().flat_map(|name| {
-            let rows = set.objects.range((name.clone(), String::new())..);
+            let rows = set.objects.range((name.clone(), Default::default())..);
             rows.map(|(_, object)| object)
                 .take_while(move |object| object.name == *name)
         });
-        Some(named.cloned().collect())
+        Some(named.filter(is_listed).cloned().collect())
     }
 
     /// Removes and returns the changed names and the checkpoint. A reconcile that fails stores no
@@ -153,7 +165,7 @@ impl MetadataObjectCache {
 
     pub(super) fn set_checkpoint(&self, key: &MetadataSetKey, checkpoint: MetadataCheckpoint) {
         let mut index = self.lock();
-        if index.is_synced(key).is_some() {
+        if index.has_watch(key.kind) {
             index.sets.entry(key.clone()).or_default().checkpoint = Some(checkpoint);
         }
     }
@@ -168,12 +180,12 @@ impl MetadataObjectCache {
         to: Option<&MetadataResourceStatus>,
     ) -> bool {
         let index = &mut *self.lock();
-        if index.is_synced(key).is_none() {
+        if !index.has_watch(key.kind) {
             return true;
         }
-        let own = (key.kind, key.namespace.clone(), object.object.clone());
+        let own = (key.kind, object.namespace.clone(), object.object.clone());
         let known = index.places.get(&own).and_then(|(key, name)| {
-            let row = (name.clone(), object.object.clone());
+            let row = (name.clone(), object.id());
             index.sets.get_mut(key)?.objects.get_mut(&row)
         });
         match known {
@@ -256,12 +268,17 @@ impl MetadataCacheWriter {
         for object in gone {
             index.put(object, None);
         }
-        index
-            .watches
-            .insert((self.kind, self.namespace.clone()), true);
-        let keys = index.sets.keys();
-        keys.filter(|key| covers(key.kind, &key.namespace))
-            .cloned()
+        let watch = (self.kind, self.namespace.clone());
+        if index.watches.insert(watch, true) == Some(false) {
+            // Passes have left the objects of this tenant out so far.
+            for (key, name) in listed.iter().filter_map(|object| index.places.get(object)) {
+                let set = index.sets.entry(key.clone()).or_default();
+                set.changed.insert(name.clone());
+            }
+        }
+        (index.sets.iter())
+            .filter(|(key, set)| covers(key.kind, &key.namespace) || !set.changed.is_empty())
+            .map(|(key, _)| key.clone())
             .collect()
     }
 }
@@ -277,10 +294,11 @@ pub(super) fn declared<K: KubeMetadataResource>(
         tracing::warn!(namespace, kind = %K::kind(&()), name, error = invalid.error, "not readable");
     });
     let object = object.ok()?;
+    let cluster = object.cluster();
     let key = MetadataSetKey {
         kind: K::KIND,
-        namespace,
-        cluster: object.cluster().to_owned(),
+        namespace: cluster.namespace.clone().unwrap_or(namespace),
+        cluster: cluster.name.clone(),
     };
     let stays = object.meta().deletion_timestamp.is_none();
     stays.then(|| (key, object.declaration()))

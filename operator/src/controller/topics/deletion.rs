@@ -9,37 +9,66 @@ use kube::runtime::events::EventType;
 use operator_core::api::RocketCluster;
 use operator_core::build::LABEL_CLUSTER;
 use operator_core::names;
+use operator_core::topics::tenants::TenantClaims;
 use operator_core::topics::{
     DesiredMetadata, MetadataResourceKind, PlannedMetadataDeletion, accounts,
 };
 
 use super::cache::MetadataSetKey;
-use super::{KubeMetadataResource, MetadataReconcileContext, list_resources};
+use super::{
+    KubeMetadataResource, ListedMetadataResources, MetadataReconcileContext, list_resources,
+};
 use crate::controller::context::ReconcileContext;
 use crate::controller::{api, reference};
 use crate::error::{Error, KubeResultExt};
 
-/// The deletions that a new list from the API server confirms. `known` are the objects from which
-/// they were planned; a watch may not have reported the latest ones yet.
+/// The deletions that new lists from the API server confirm: that of the cluster's namespace, and
+/// that of the tenant who claims the name. `known` are the objects from which they were planned; a
+/// watch may not have reported the latest ones yet.
 pub(super) async fn confirmed<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
-    known: &[DesiredMetadata],
+    known: [&[DesiredMetadata]; 2],
+    claims: &TenantClaims,
     mut deletions: Vec<PlannedMetadataDeletion>,
 ) -> Result<Vec<PlannedMetadataDeletion>, Error> {
     if deletions.is_empty() {
         return Ok(deletions);
     }
-    let listed = list_resources::<K>(context, key).await?;
-    let known: BTreeSet<_> = known.iter().map(|d| (&d.uid, d.generation)).collect();
-    let claimed: BTreeSet<&str> = (listed.declared.iter())
-        .filter(|object| !known.contains(&(&object.uid, object.generation)))
-        .map(|object| &*object.name)
+    let known: BTreeSet<_> = known
+        .into_iter()
+        .flatten()
+        .map(|d| (&d.uid, d.generation))
         .collect();
-    // An object that cannot be read may be the one that is missed.
-    deletions.retain(|planned| {
-        !listed.some_unreadable && !claimed.contains(accounts::split(&planned.name).0)
-    });
+    // `None` if an object cannot be read, which may be the one that is missed.
+    let unknown_names = |listed: ListedMetadataResources| {
+        let unknown = (listed.declared.iter())
+            .filter(|object| !known.contains(&(&object.uid, object.generation)));
+        (!listed.some_unreadable).then(|| unknown.map(|object| object.name.clone()).collect())
+    };
+    let is_gone = |planned: &PlannedMetadataDeletion, unknown: &Option<BTreeSet<String>>| {
+        (unknown.as_ref()).is_some_and(|names| !names.contains(accounts::split(&planned.name).0))
+    };
+    let unknown = unknown_names(list_resources::<K>(context, key, Some(&key.namespace)).await?);
+    deletions.retain(|planned| is_gone(planned, &unknown));
+
+    let tenant_of = |planned: &PlannedMetadataDeletion| {
+        (claims.get(accounts::split(&planned.name).0)).map(|claim| &claim.namespace)
+    };
+    for namespace in BTreeSet::from_iter(deletions.iter().filter_map(tenant_of)) {
+        let mut unknown = None;
+        if context.namespaces.is_empty() || context.namespaces.contains(namespace) {
+            match list_resources::<K>(context, key, Some(namespace)).await {
+                Ok(listed) => unknown = unknown_names(listed),
+                // It must not hold up the other tenants.
+                Err(error) => {
+                    tracing::warn!(namespace, %error, "nothing of this tenant is deleted")
+                }
+            }
+        }
+        deletions
+            .retain(|planned| tenant_of(planned) != Some(namespace) || is_gone(planned, &unknown));
+    }
     Ok(deletions)
 }
 

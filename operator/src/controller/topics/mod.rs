@@ -5,7 +5,7 @@
 //! counts, and because brokers take many changes in one request: find the objects that need a look
 //! → read the brokers → plan → record what the brokers cannot tell later → change and delete →
 //! status. The objects come from watches (`cache.rs`), so a reconcile costs as much as has changed
-//! (`pass.rs`).
+//! (`pass.rs`). Those of tenants are in other namespaces than their cluster.
 
 mod cache;
 mod deletion;
@@ -13,7 +13,7 @@ mod pass;
 mod record;
 mod users;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,11 +31,12 @@ use operator_core::api::{
     RocketConsumerGroup, RocketTopic, RocketUser,
 };
 use operator_core::topics::{
-    self, DesiredMetadata, MetadataCustomResource, MetadataReconcileBlocker,
+    self, DesiredMetadata, MetadataCustomResource, MetadataReconcileBlocker, tenants,
 };
 use operator_executor::metadata::MetadataAdmin;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::cache::MetadataObjectCache;
@@ -45,7 +46,7 @@ pub(crate) use self::users::UserSecretCache;
 use super::status::{now, patch};
 use super::{
     DEBOUNCE, REQUEUE_INTERVAL, RESYNC_INTERVAL, RocketClusterParseResult, api, new_controller,
-    reference, retry, run_per_namespace,
+    reference, retry,
 };
 use crate::controller::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt};
@@ -61,6 +62,11 @@ const MISSING_CLUSTER_CONCURRENCY: usize = 8;
 const STATUS_CONCURRENCY: usize = 16;
 /// Objects in one response to a list request, which limits the memory for it.
 const LIST_PAGE_SIZE: u32 = 500;
+/// Limit of changes that wait for the controller of a namespace. Then their watches wait, too.
+const INBOX_CAPACITY: usize = 1_024;
+
+/// Where the controller of each namespace hears of changed objects of its clusters.
+type ControllerInboxes = Arc<HashMap<String, mpsc::Sender<MetadataSetKey>>>;
 
 /// State that all reconciles of this controller share.
 pub struct MetadataReconcileContext {
@@ -76,16 +82,63 @@ pub async fn run(
     concurrency: u16,
     shutdown: CancellationToken,
 ) {
-    run_per_namespace(namespaces, |scope| {
-        controller(shared.clone(), scope, concurrency, shutdown.clone())
-    })
+    let (mut senders, mut inboxes) = (HashMap::new(), Vec::new());
+    for scope in scopes(namespaces) {
+        let (sender, inbox) = mpsc::channel(INBOX_CAPACITY);
+        senders.extend(scope.map(|namespace| (namespace.to_owned(), sender)));
+        inboxes.push((scope, inbox));
+    }
+    let senders = Arc::new(senders);
+    future::join_all(inboxes.into_iter().map(|(scope, inbox)| {
+        let watches = [
+            watch::<RocketTopic>(&shared.context, scope).boxed(),
+            watch::<RocketConsumerGroup>(&shared.context, scope).boxed(),
+            watch::<RocketUser>(&shared.context, scope).boxed(),
+        ];
+        let changes = route(stream::select_all(watches), senders.clone(), inbox);
+        controller(
+            shared.clone(),
+            scope,
+            changes,
+            concurrency,
+            shutdown.clone(),
+        )
+    }))
     .await;
     shared.context.metadata.clear();
+}
+
+/// Each of these namespaces; `None` stands for all.
+fn scopes(namespaces: &[String]) -> Vec<Option<&str>> {
+    let named = namespaces.iter().map(|namespace| Some(namespace.as_str()));
+    named.chain(namespaces.is_empty().then_some(None)).collect()
+}
+
+/// The changes for one controller, which knows only the clusters of its own namespace. Those that
+/// its watches report go to the controller of their cluster, if there is one.
+fn route(
+    watched: impl Stream<Item = MetadataSetKey> + Send + 'static,
+    inboxes: ControllerInboxes,
+    mut inbox: mpsc::Receiver<MetadataSetKey>,
+) -> impl Stream<Item = MetadataSetKey> + Send + 'static {
+    let kept = watched.filter_map(move |key| {
+        let target = inboxes.get(&key.namespace).cloned();
+        async move {
+            let Some(target) = target else {
+                return Some(key);
+            };
+            // It is closed only at the end.
+            target.send(key).await.ok();
+            None
+        }
+    });
+    stream::select(kept, stream::poll_fn(move |task| inbox.poll_recv(task)))
 }
 
 async fn controller(
     shared: Arc<MetadataReconcileContext>,
     namespace: Option<&str>,
+    changes: impl Stream<Item = MetadataSetKey> + Send + 'static,
     concurrency: u16,
     shutdown: CancellationToken,
 ) {
@@ -95,9 +148,7 @@ async fn controller(
         .debounce(DEBOUNCE);
     new_controller::<RocketClusterParseResult>(&context, namespace)
         .with_config(config)
-        .reconcile_on(watch::<RocketTopic>(&context, namespace))
-        .reconcile_on(watch::<RocketConsumerGroup>(&context, namespace))
-        .reconcile_on(watch::<RocketUser>(&context, namespace))
+        .reconcile_on(changes.map(|key| ObjectRef::new(&key.cluster).within(&key.namespace)))
         .graceful_shutdown_on(async move { shutdown.cancelled().await })
         .run(
             |cluster, shared| reconcile(cluster, shared).boxed(),
@@ -129,7 +180,7 @@ async fn controller(
 fn watch<K: KubeMetadataResource>(
     context: &Arc<ReconcileContext>,
     namespace: Option<&str>,
-) -> impl Stream<Item = ObjectRef<RocketClusterParseResult>> + Send + use<K> {
+) -> impl Stream<Item = MetadataSetKey> + Send + use<K> {
     let mut writer = MetadataCacheWriter::new(&context.metadata, K::KIND, namespace);
     let objects = api::<DeserializeGuard<K>>(context, namespace);
     let context = context.clone();
@@ -144,7 +195,6 @@ fn watch<K: KubeMetadataResource>(
                 }
             })
         })
-        .map(|key| ObjectRef::new(&key.cluster).within(&key.namespace))
 }
 
 /// After a failure, the next reconcile of this object waits longer each time.
@@ -229,13 +279,13 @@ async fn reconcile_metadata(
 }
 
 /// Writes to the status of these objects that nothing can be done. While a cluster is paused or
-/// hibernated, a status that is up to date stays.
+/// hibernated, a status that is up to date stays. Returns what [`write_statuses`] does.
 async fn report_blocked<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
     objects: &[DesiredMetadata],
     held: &MetadataReconcileBlocker,
-) -> Result<(), Error> {
+) -> Result<BTreeSet<String>, Error> {
     let (mut statuses, time) = (Vec::new(), now());
     for object in objects {
         let observed = object.status.as_ref().map(|s| s.observed_generation);
@@ -260,10 +310,14 @@ async fn objects<K: KubeMetadataResource>(
     key: &MetadataSetKey,
     names: Option<&BTreeSet<String>>,
 ) -> Result<Vec<DesiredMetadata>, Error> {
-    match context.metadata.objects(key, names) {
-        Some(cached) => Ok(cached),
-        None => Ok(list_resources::<K>(context, key).await?.declared),
+    if let Some(cached) = context.metadata.objects(key, names) {
+        return Ok(cached);
     }
+    let mut all = Vec::new();
+    for scope in scopes(&context.namespaces) {
+        all.extend(list_resources::<K>(context, key, scope).await?.declared);
+    }
+    Ok(all)
 }
 
 /// Objects of one kind that belong to a RocketCluster.
@@ -274,12 +328,13 @@ struct ListedMetadataResources {
     some_unreadable: bool,
 }
 
-/// Asks the API server for the objects as they are now.
+/// Asks the API server for the objects of a namespace, or of all, as they are now.
 async fn list_resources<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
+    namespace: Option<&str>,
 ) -> Result<ListedMetadataResources, Error> {
-    let api = api::<DeserializeGuard<K>>(context, Some(&key.namespace));
+    let api = api::<DeserializeGuard<K>>(context, namespace);
     let mut params = ListParams::default().limit(LIST_PAGE_SIZE);
     let mut listed = ListedMetadataResources::default();
     loop {
@@ -354,12 +409,14 @@ fn masters(status: &RocketClusterStatus) -> BTreeMap<&str, Result<&str, String>>
     masters
 }
 
-/// Writes the statuses that have changed, several at a time.
+/// Writes the statuses that have changed, several at a time. Returns the names in RocketMQ of
+/// tenants' objects for which that has failed, because they must not hold up the others.
 async fn write_statuses<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
     mut statuses: Vec<(&DesiredMetadata, MetadataResourceStatus)>,
-) -> Result<(), Error> {
+) -> Result<BTreeSet<String>, Error> {
+    let mut failed = BTreeSet::new();
     statuses.retain(|(object, status)| object.status.as_ref() != Some(status));
     for chunk in statuses.chunks(STATUS_CONCURRENCY) {
         let mut writes = Vec::new();
@@ -367,12 +424,17 @@ async fn write_statuses<K: KubeMetadataResource>(
             writes.push(write_status::<K>(context, key, object, status));
         }
         // No write is dropped halfway, because the cache has its status already.
-        future::join_all(writes)
-            .await
-            .into_iter()
-            .collect::<Result<(), _>>()?;
+        for ((object, _), written) in chunk.iter().zip(future::join_all(writes).await) {
+            match written {
+                Err(error) if object.is_tenant => {
+                    tracing::warn!(object.namespace, %error, "status not written");
+                    failed.insert(object.name.clone());
+                }
+                other => other?,
+            }
+        }
     }
-    Ok(())
+    Ok(failed)
 }
 
 /// Writes the status of an object, and an event when only the user can help.
@@ -387,7 +449,7 @@ async fn write_status<K: KubeMetadataResource>(
     if !cache.replace_status(key, object, before, Some(status)) {
         return Ok(());
     }
-    let written = patch::<K>(context, &key.namespace, &object.object, status).await;
+    let written = patch::<K>(context, &object.namespace, &object.object, status).await;
     if written.is_err() {
         cache.replace_status(key, object, Some(status), before);
     }
@@ -429,7 +491,17 @@ async fn report_missing_for_kind<K: KubeMetadataResource>(
     // If the cluster comes back, all its objects get a look anyway.
     context.metadata.take_changes(&key);
     let declared = objects::<K>(context, &key, None).await?;
-    report_blocked::<K>(context, &key, &declared, held).await
+    let (others, own): (Vec<_>, Vec<_>) = declared.into_iter().partition(|d| d.is_tenant);
+    report_blocked::<K>(
+        context,
+        &key,
+        &others,
+        &tenants::no_grant(namespace, cluster),
+    )
+    .await?;
+    report_blocked::<K>(context, &key, &own, held)
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]

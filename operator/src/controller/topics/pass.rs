@@ -11,9 +11,10 @@ use std::time::Duration;
 use futures::future;
 use kube::ResourceExt as _;
 use operator_core::api::RocketCluster;
+use operator_core::topics::tenants::{self, Tenants};
 use operator_core::topics::{
     self, BrokerGroupMetadata, DesiredMetadata, MetadataProblem, MetadataReconcileBlocker,
-    MetadataResourceKind,
+    MetadataResourceKind, accounts,
 };
 use operator_executor::metadata::{MetadataTableVersions, apply_changes, read_group, versions};
 use tokio::time::Instant;
@@ -21,7 +22,7 @@ use tokio::time::Instant;
 use super::cache::MetadataSetKey;
 use super::deletion;
 use super::record::MetadataRecord;
-use super::users::UserAccounts;
+use super::users::{UserAccounts, note_problem};
 use super::{
     EMPTY_RESYNC_INTERVAL, INITIAL_USER_RESYNC_INTERVAL, KubeMetadataResource,
     MetadataReconcileContext, masters, objects, report_blocked, set_key, write_statuses,
@@ -66,6 +67,7 @@ pub(super) struct MetadataPass<'a> {
     shared: &'a MetadataReconcileContext,
     cluster: &'a RocketCluster,
     masters: BTreeMap<&'a str, Result<&'a str, String>>,
+    tenants: Tenants<'a>,
     /// It is read when it is needed first.
     record: Option<MetadataRecord>,
 }
@@ -76,6 +78,7 @@ impl<'a> MetadataPass<'a> {
             shared,
             cluster,
             masters: cluster.status.as_ref().map(masters).unwrap_or_default(),
+            tenants: Tenants::of(cluster),
             record: None,
         }
     }
@@ -129,11 +132,16 @@ impl<'a> MetadataPass<'a> {
         let scope = last.is_some().then_some(&names);
         let declared = objects::<K>(context, &key, scope).await?;
         let is_empty = declared.is_empty() && !cache.has_objects(&key);
-        let mut pending = BTreeSet::new();
+        // Other namespaces learn nothing about the cluster, not even that it is paused.
+        let (declared, strangers): (Vec<_>, Vec<_>) = declared
+            .into_iter()
+            .partition(|object| self.tenants.has_grant(object));
+        let no_grant = tenants::no_grant(&key.namespace, &key.cluster);
+        let mut pending = report_blocked::<K>(context, &key, &strangers, &no_grant).await?;
         if let Some(blocker) = blocker {
-            report_blocked::<K>(context, &key, &declared, blocker).await?;
+            pending.extend(report_blocked::<K>(context, &key, &declared, blocker).await?);
         } else if scope.is_none_or(|names| !names.is_empty()) {
-            pending = self.reconcile::<K>(&key, declared, scope).await?;
+            pending.extend(self.reconcile::<K>(&key, declared, scope).await?);
         }
 
         if let Some(last) = &last {
@@ -182,42 +190,49 @@ impl<'a> MetadataPass<'a> {
             None => MetadataRecord::read(context, cluster).await?,
         };
         let record = self.record.insert(record);
-        let mut accounts = UserAccounts::default();
+        let all = record.of(kind);
+        self.tenants.withdraw(kind, &mut all.claims, &mut all.notes);
+        let mut recorded = all.take(scope);
+        let refused = self
+            .tenants
+            .admit(kind, &mut declared, &mut recorded.claims);
+        let mut users = UserAccounts::default();
         if kind == MetadataResourceKind::User {
-            accounts = UserAccounts::prepare(shared, cluster, &mut declared).await?;
+            users = UserAccounts::prepare(shared, cluster, &mut declared).await?;
         }
         let object_count = declared.len();
-        declared.append(&mut accounts.without_object);
-        let mut recorded = record.of(kind).take(scope);
-        let mut names: BTreeSet<String> = declared.iter().map(|d| d.name.clone()).collect();
-        names.extend(recorded.names().chain(&accounts.superseded).cloned());
-        if names.is_empty() {
-            return Ok(BTreeSet::new());
-        }
+        declared.append(&mut users.without_object);
 
-        let read = masters.iter().map(|(name, master)| {
-            read_group(&*shared.brokers, kind, name, master, &declared, &names)
-        });
-        let mut brokers: Vec<BrokerGroupMetadata> = future::join_all(read).await;
-        let scale_in = cluster.status.as_ref().and_then(|s| s.scale_in.as_ref());
-        for broker in &mut brokers {
-            broker.leaves = scale_in.is_some_and(|row| row.group == broker.name);
-            // A restore may have lost the note about an account, or brought the account back.
-            for table in broker.table.iter() {
-                let superseded = accounts.superseded.iter();
-                recorded
-                    .notes
-                    .extend(superseded.filter(|name| table.contains_key(*name)).cloned());
+        let mut names: BTreeSet<String> = declared.iter().map(|d| d.name.clone()).collect();
+        let in_scope = |name: &&String| scope.is_none_or(|scope| scope.contains(*name));
+        names.extend(
+            recorded
+                .names()
+                .filter(in_scope)
+                .chain(&users.superseded)
+                .cloned(),
+        );
+        let mut brokers = read_brokers(shared, cluster, kind, &declared, &names).await;
+        match kind {
+            MetadataResourceKind::Topic => {
+                let (placements, rebalanced) = (
+                    &mut recorded.placements,
+                    &cluster.spec.broker.rebalance_topics,
+                );
+                topics::place_ordered_topics(placements, &declared, &mut brokers, rebalanced);
             }
-        }
-        if kind == MetadataResourceKind::Topic {
-            let rebalanced = &cluster.spec.broker.rebalance_topics;
-            topics::place_ordered_topics(
-                &mut recorded.placements,
-                &declared,
-                &mut brokers,
-                rebalanced,
-            );
+            MetadataResourceKind::User => {
+                let foreign =
+                    tenants::check_new_users(&mut declared, &brokers, &mut recorded.claims);
+                (users.superseded).retain(|name| !foreign.contains(accounts::split(name).0));
+                // A restore may have lost the note about an account, or brought the account back.
+                for table in brokers.iter().flat_map(|broker| &broker.table) {
+                    let superseded = users.superseded.iter();
+                    (recorded.notes)
+                        .extend(superseded.filter(|name| table.contains_key(*name)).cloned());
+                }
+            }
+            MetadataResourceKind::ConsumerGroup => {}
         }
 
         let mut plan = topics::plan(kind, &declared, &brokers, &recorded.notes);
@@ -241,43 +256,81 @@ impl<'a> MetadataPass<'a> {
         plan.deletions
             .retain(|planned| !keeps_notes || !planned.brokers.is_empty());
         pending.extend(plan.deletions.iter().map(|planned| planned.name.clone()));
-        for planned in deletion::confirmed::<K>(context, key, &declared, plan.deletions).await? {
+        let (recorded, known) = (record.of(kind), [&declared[..], &refused]);
+        let confirmed =
+            deletion::confirmed::<K>(context, key, known, &recorded.claims, plan.deletions);
+        for planned in confirmed.await? {
             let name = &planned.name;
             match deletion::delete(shared, cluster, kind, &planned, masters).await {
                 Ok(()) => {
                     if !keeps_notes {
-                        record.of(kind).remove(name);
+                        recorded.remove(name);
+                    }
+                    for table in brokers.iter_mut().flat_map(|broker| &mut broker.table) {
+                        table.remove(name);
                     }
                     pending.remove(name);
                 }
                 Err(why) => tracing::info!(key.namespace, name, %why, "not deleted yet"),
             }
         }
+        tenants::release(
+            &mut recorded.claims,
+            &names,
+            &declared,
+            &recorded.notes,
+            &brokers,
+        );
         record.write(context, cluster).await?;
 
         let (owners, time) = (topics::owners(&declared), now());
-        let status_of = |object: &DesiredMetadata| {
-            topics::status(kind, object, &owners, &brokers, &failures, &time)
+        let status_of = |object: &DesiredMetadata, owners| {
+            topics::status(kind, object, owners, &brokers, &failures, &time)
         };
-        let mut statuses = Vec::new();
+        // They are not told whether somebody has the name.
+        let nobody = BTreeMap::new();
+        let mut statuses = Vec::from_iter(refused.iter().map(|o| (o, status_of(o, &nobody))));
         for object in &declared[..object_count] {
-            let mut status = status_of(object);
+            let mut status = status_of(object, &owners);
             if status.is_ready() {
-                let published = accounts.publish(context, cluster, object, &mut status);
-                match published.await {
-                    Err(error) if error.is_permanent() => {
-                        let mut refused = object.clone();
-                        refused.problem = Some(MetadataProblem::SecretNotUsable(error.to_string()));
-                        status = status_of(&refused);
-                    }
-                    other => other?,
+                let published = users.publish(context, object, &mut status).await;
+                if published.is_err() {
+                    let mut failed = object.clone();
+                    note_problem(&mut failed, published)?;
+                    status = status_of(&failed, &owners);
                 }
-            } else if status.stalled().is_none() {
-                pending.insert(object.name.clone());
             }
             statuses.push((object, status));
         }
-        write_statuses::<K>(context, key, statuses).await?;
+        for (object, status) in &statuses {
+            // Another object may make room.
+            let waits_for_quota = matches!(object.problem, Some(MetadataProblem::QuotaExceeded(_)));
+            if waits_for_quota || !status.is_ready() && status.stalled().is_none() {
+                pending.insert(object.name.clone());
+            }
+        }
+        pending.extend(write_statuses::<K>(context, key, statuses).await?);
         Ok(pending)
     }
+}
+
+/// What each broker group has under these names. Without names, no broker is asked.
+async fn read_brokers(
+    shared: &MetadataReconcileContext,
+    cluster: &RocketCluster,
+    kind: MetadataResourceKind,
+    declared: &[DesiredMetadata],
+    names: &BTreeSet<String>,
+) -> Vec<BrokerGroupMetadata> {
+    let Some(status) = cluster.status.as_ref().filter(|_| !names.is_empty()) else {
+        return Vec::new();
+    };
+    let masters = masters(status);
+    let read = (masters.iter())
+        .map(|(name, master)| read_group(&*shared.brokers, kind, name, master, declared, names));
+    let mut brokers = future::join_all(read).await;
+    for broker in &mut brokers {
+        broker.leaves = (status.scale_in.as_ref()).is_some_and(|row| row.group == broker.name);
+    }
+    brokers
 }

@@ -11,6 +11,7 @@ use kube::{Resource, ResourceExt};
 use operator_core::api::RocketCluster;
 use operator_core::build::LABEL_CLUSTER;
 use operator_core::names;
+use operator_core::topics::tenants::{TenantClaim, TenantClaims};
 use operator_core::topics::{MetadataResourceKind, TopicPlacements};
 use serde_json::json;
 
@@ -22,11 +23,16 @@ use crate::error::{Error, KubeResultExt};
 const CLUSTER_UID: &str = "clusterUid";
 /// The key with a line for each set of broker groups: `broker-0,broker-1 topic topic`.
 const PLACEMENTS: &str = "orderedTopics";
-/// For each kind, the key with its notes, one in a line.
-const KEYS: [(MetadataResourceKind, &str); 3] = [
-    (MetadataResourceKind::Topic, "topics"),
-    (MetadataResourceKind::ConsumerGroup, "consumerGroups"),
-    (MetadataResourceKind::User, "users"),
+/// For each kind, the key with a line for each note, and that with one for each claim:
+/// `name namespace queues`.
+const KEYS: [(MetadataResourceKind, &str, &str); 3] = [
+    (MetadataResourceKind::Topic, "topics", "tenantTopics"),
+    (
+        MetadataResourceKind::ConsumerGroup,
+        "consumerGroups",
+        "tenantConsumerGroups",
+    ),
+    (MetadataResourceKind::User, "users", "tenantUsers"),
 ];
 
 /// What is recorded about names of one kind.
@@ -36,15 +42,20 @@ pub(super) struct RecordedNames {
     pub(super) notes: BTreeSet<String>,
     /// Only topics have them.
     pub(super) placements: TopicPlacements,
+    pub(super) claims: TenantClaims,
 }
 
 impl RecordedNames {
-    /// Removes and returns the names that are in `scope`, or all.
+    /// Removes and returns the names that are in `scope`, or all. A quota counts all claims, so
+    /// they all come along.
     pub(super) fn take(&mut self, scope: Option<&BTreeSet<String>>) -> Self {
         let Some(scope) = scope else {
             return std::mem::take(self);
         };
-        let mut taken = Self::default();
+        let mut taken = Self {
+            claims: std::mem::take(&mut self.claims),
+            ..Self::default()
+        };
         for name in scope {
             taken.notes.extend(self.notes.take(name));
             taken.placements.extend(self.placements.remove_entry(name));
@@ -55,10 +66,11 @@ impl RecordedNames {
     pub(super) fn extend(&mut self, other: Self) {
         self.notes.extend(other.notes);
         self.placements.extend(other.placements);
+        self.claims.extend(other.claims);
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &String> {
-        self.notes.iter().chain(self.placements.keys())
+        (self.notes.iter().chain(self.placements.keys())).chain(self.claims.keys())
     }
 
     /// Forgets a name that no broker has any more.
@@ -97,11 +109,12 @@ impl MetadataRecord {
         // have arrived yet. The owner reference would not tell, because restore tools rewrite it.
         let is_same_cluster = written.get(CLUSTER_UID) == cluster.metadata.uid.as_ref();
         let mut record = Self::default();
-        for (kind, notes) in KEYS {
+        for (kind, notes, claims) in KEYS {
             let names = record.of(kind);
             if is_same_cluster {
                 names.notes.extend(lines(notes).map(str::to_owned));
             }
+            names.claims.extend(lines(claims).filter_map(parse_claim));
         }
         for (groups, topics) in lines(PLACEMENTS).filter_map(|line| line.split_once(' ')) {
             let groups: BTreeSet<String> = groups.split(',').map(str::to_owned).collect();
@@ -122,9 +135,12 @@ impl MetadataRecord {
     /// Empty lists are in it, too: server-side apply keeps keys that a restore tool owns.
     fn data(&mut self) -> BTreeMap<String, String> {
         let mut data = BTreeMap::new();
-        for (kind, notes) in KEYS {
+        for (kind, notes, claims) in KEYS {
             let names = self.of(kind);
             data.insert(notes.to_owned(), join(&names.notes, "\n"));
+            let lines = (names.claims.iter())
+                .map(|(name, claim)| format!("{name} {} {}", claim.namespace, claim.queues));
+            data.insert(claims.to_owned(), join(lines, "\n"));
         }
         let mut by_groups: BTreeMap<_, Vec<&String>> = BTreeMap::new();
         for (topic, groups) in &self.topics.placements {
@@ -168,6 +184,16 @@ impl MetadataRecord {
         self.written = data;
         Ok(())
     }
+}
+
+fn parse_claim(line: &str) -> Option<(String, TenantClaim)> {
+    let (name, rest) = line.split_once(' ')?;
+    let (namespace, queues) = rest.split_once(' ')?;
+    let (namespace, queues) = (
+        namespace.to_owned(),
+        queues.parse::<u32>().ok()?.try_into().ok()?,
+    );
+    Some((name.to_owned(), TenantClaim { namespace, queues }))
 }
 
 fn join(words: impl IntoIterator<Item: ToString>, separator: &str) -> String {

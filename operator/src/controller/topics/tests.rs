@@ -4,6 +4,7 @@
 mod credentials;
 mod placement;
 mod speed;
+mod tenants;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Mutex;
@@ -203,14 +204,16 @@ fn shared(fake: &FakeKube, memory: &Arc<FakeMetadataAdmin>) -> Arc<MetadataRecon
 }
 
 fn apply(fake: &FakeKube, plural: &str, name: &str, spec: Value) {
-    let kind = match plural {
+    // See `FakeKube::handle_request`.
+    let (namespace, unqualified) = plural.split_once('/').unwrap_or(("shop", plural));
+    let kind = match unqualified {
         "rockettopics" => "RocketTopic",
         "rocketusers" => "RocketUser",
         _ => "RocketConsumerGroup",
     };
     let object = json!({
         "apiVersion": "rocketcluster.io/v1beta1", "kind": kind, "spec": spec,
-        "metadata": {"name": name, "namespace": "shop", "uid": format!("uid-{name}"), "generation": 1, "creationTimestamp": "2026-01-01T00:00:00Z"},
+        "metadata": {"name": name, "namespace": namespace, "uid": format!("uid-{plural}-{name}"), "generation": 1, "creationTimestamp": "2026-01-01T00:00:00Z"},
         "status": operator_core::api::initial_status(),
     });
     fake.insert(plural, object);

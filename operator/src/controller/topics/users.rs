@@ -47,14 +47,16 @@ type UserSecretKey = (String, String);
 #[derive(Clone)]
 struct UserSecret {
     key: UserSecretKey,
+    namespace: String,
     data: SecretData,
     resource_version: Option<String>,
 }
 
 impl UserSecret {
-    fn new(key: UserSecretKey, secret: &Secret) -> Self {
+    fn new(key: UserSecretKey, namespace: &str, secret: &Secret) -> Self {
         Self {
             key,
+            namespace: namespace.to_owned(),
             data: secrets::contents(secret),
             resource_version: secret.resource_version(),
         }
@@ -74,7 +76,6 @@ impl UserSecret {
     async fn replace(
         &mut self,
         context: &ReconcileContext,
-        cluster: &RocketCluster,
         metadata: ObjectMeta,
         data: SecretData,
     ) -> Result<(), Error> {
@@ -85,9 +86,9 @@ impl UserSecret {
         };
         let old = self.data.keys();
         let removed: Vec<&String> = old.filter(|key| !data.contains_key(*key)).collect();
-        let api = api(context, cluster.namespace().as_deref());
+        let api = api(context, Some(&self.namespace));
         let written = secrets::patch(&api, &self.key.1, &metadata, &data, &removed).await?;
-        *self = Self::new(self.key.clone(), &written);
+        *self = Self::new(self.key.clone(), &self.namespace, &written);
         Ok(())
     }
 }
@@ -156,8 +157,8 @@ pub(super) struct UserAccounts {
     pub(super) without_object: Vec<DesiredMetadata>,
     /// The names of all accounts from before a renewal.
     pub(super) superseded: BTreeSet<String>,
-    /// By the name of the object.
-    prepared: HashMap<String, PreparedUser>,
+    /// By [`DesiredMetadata::id`].
+    prepared: HashMap<(String, String), PreparedUser>,
 }
 
 impl UserAccounts {
@@ -170,7 +171,7 @@ impl UserAccounts {
         let mut source = UserSecretReconciler {
             shared,
             cluster,
-            api: api(&shared.context, cluster.namespace().as_deref()),
+            namespace: cluster.namespace().unwrap_or_default(),
             ca: None,
         };
         let mut found = Self::default();
@@ -183,7 +184,7 @@ impl UserAccounts {
         let mut current = HashMap::new();
         for user in users.iter_mut() {
             // An object that does not count gets no Secret.
-            if owners[&*user.name].object == user.object {
+            if owners[&*user.name].id() == user.id() {
                 current.insert(user.name.clone(), found.add(&source, user).await?);
             }
         }
@@ -230,7 +231,7 @@ impl UserAccounts {
             renewal,
             previous,
         };
-        self.prepared.insert(user.object.clone(), prepared);
+        self.prepared.insert(user.id(), prepared);
         Ok(account)
     }
 
@@ -238,18 +239,17 @@ impl UserAccounts {
     pub(super) async fn publish(
         &mut self,
         context: &ReconcileContext,
-        cluster: &RocketCluster,
         user: &DesiredMetadata,
         status: &mut MetadataResourceStatus,
     ) -> Result<(), Error> {
-        let Some(mut prepared) = self.prepared.remove(&user.object) else {
+        let Some(mut prepared) = self.prepared.remove(&user.id()) else {
             return Ok(());
         };
         let secret = &mut prepared.secret;
         if let Some(renewal) = prepared.renewal {
             let data = secret.data.clone().into_iter().chain(renewal).collect();
             let metadata = ObjectMeta::default();
-            secret.replace(context, cluster, metadata, data).await?;
+            secret.replace(context, metadata, data).await?;
         }
         status.credentials = Some(user.applied_credentials(prepared.previous.as_deref(), &now()));
         let name = secret.key.1.clone();
@@ -260,13 +260,18 @@ impl UserAccounts {
 }
 
 /// Makes an error that only a person can end the problem of this user, so that the others go on.
-fn note_problem<T>(
+/// So does any error in the namespace of a tenant.
+pub(super) fn note_problem<T>(
     user: &mut DesiredMetadata,
     result: Result<T, Error>,
 ) -> Result<Option<T>, Error> {
     match result {
         Err(error) if error.is_permanent() => {
             user.problem = Some(MetadataProblem::SecretNotUsable(error.to_string()));
+            Ok(None)
+        }
+        Err(error) if user.is_tenant => {
+            user.problem = Some(MetadataProblem::WaitsForSecret(error.to_string()));
             Ok(None)
         }
         other => other.map(Some),
@@ -276,14 +281,19 @@ fn note_problem<T>(
 struct UserSecretReconciler<'a> {
     shared: &'a MetadataReconcileContext,
     cluster: &'a RocketCluster,
-    api: Api<Secret>,
+    /// That of the cluster. The Secrets of a user are in its own.
+    namespace: String,
     /// The operator's own CA, if the cluster uses it.
     ca: Option<SecretData>,
 }
 
 impl UserSecretReconciler<'_> {
-    async fn get(&self, name: &str) -> Result<Option<Secret>, Error> {
-        let found = self.api.get_opt(name).await;
+    fn api(&self, namespace: &str) -> Api<Secret> {
+        api(&self.shared.context, Some(namespace))
+    }
+
+    async fn get(&self, namespace: &str, name: &str) -> Result<Option<Secret>, Error> {
+        let found = self.api(namespace).get_opt(name).await;
         found.during(|| format!("read Secret {name}"))
     }
 
@@ -291,7 +301,11 @@ impl UserSecretReconciler<'_> {
         let security = self.cluster.spec.security.as_ref();
         match security.and_then(|security| security.tls.as_ref()) {
             Some(tls) if tls.secret_name.is_none() => {
-                secrets::read(&self.api, &names::ca_secret(&self.cluster.name_any())).await
+                secrets::read(
+                    &self.api(&self.namespace),
+                    &names::ca_secret(&self.cluster.name_any()),
+                )
+                .await
             }
             _ => Ok(None),
         }
@@ -304,8 +318,8 @@ impl UserSecretReconciler<'_> {
         let key = (self.cluster.uid().unwrap_or_default(), name.clone());
         let secret = match cache.get(&key) {
             Some(cached) => Some(cached),
-            None => (self.get(&name).await?)
-                .map(|found| UserSecret::new(key, &found))
+            None => (self.get(&self.namespace, &name).await?)
+                .map(|found| UserSecret::new(key, &self.namespace, &found))
                 .filter(|found| security::check_user(&found.data).is_ok())
                 .inspect(|found| cache.insert(found)),
         };
@@ -328,9 +342,9 @@ impl UserSecretReconciler<'_> {
         if let Some(cached) = cache.get(&cache_key).filter(|_| is_settled) {
             return Ok(PasswordOrigin::Provided(cached.data[key].clone()));
         }
-        let missing = match self.get(name).await? {
+        let missing = match self.get(&user.namespace, name).await? {
             Some(found) => {
-                let mut secret = UserSecret::new(cache_key, &found);
+                let mut secret = UserSecret::new(cache_key, &user.namespace, &found);
                 secret.data.retain(|other, _| other == key);
                 match security::credential(&secret.data, key) {
                     Ok(password) => {
@@ -364,20 +378,18 @@ impl UserSecretReconciler<'_> {
         if let Some(cached) = cached.filter(is_current) {
             return Ok(Some(cached));
         }
-        let secret = match self.get(&name).await? {
+        let secret = match self.get(&user.namespace, &name).await? {
             Some(found) if found.labels().get(LABEL_CLUSTER) != Some(&self.cluster.name_any()) => {
                 let problem = "the operator writes only Secrets that it has made: name another one in spec.bindingSecretRef, and one with your own password in spec.passwordSecretRef";
                 return Err(secrets::unusable(&name, &problem));
             }
             Some(found) => {
-                let mut secret = UserSecret::new(key, &found);
+                let mut secret = UserSecret::new(key, &user.namespace, &found);
                 if self.is_leftover(&found, user).await? {
                     let Some((metadata, data)) = self.build(user, &name, origin).await? else {
                         return Ok(None);
                     };
-                    secret
-                        .replace(context, self.cluster, metadata, data)
-                        .await?;
+                    secret.replace(context, metadata, data).await?;
                 }
                 secret
             }
@@ -385,9 +397,9 @@ impl UserSecretReconciler<'_> {
                 let Some((metadata, data)) = self.build(user, &name, origin).await? else {
                     return Ok(None);
                 };
-                secrets::create(&self.api, metadata, secrets::BASIC, data).await?;
-                let made = self.get(&name).await?.unwrap_or_default();
-                UserSecret::new(key, &made)
+                secrets::create(&self.api(&user.namespace), metadata, secrets::BASIC, data).await?;
+                let made = self.get(&user.namespace, &name).await?.unwrap_or_default();
+                UserSecret::new(key, &user.namespace, &made)
             }
         };
         let username = secret.data.get(USERNAME);
@@ -411,7 +423,7 @@ impl UserSecretReconciler<'_> {
         if owner.kind != OWNER_KIND || uid == user.uid.as_ref() {
             return Ok(false);
         }
-        let users = api::<RocketUser>(&self.shared.context, self.api.namespace());
+        let users = api::<RocketUser>(&self.shared.context, Some(&user.namespace));
         let found = users.get_metadata_opt(&owner.name).await;
         let found = found.during(|| format!("read RocketUser {}", owner.name))?;
         Ok(found.is_none_or(|found| {
@@ -441,7 +453,7 @@ impl UserSecretReconciler<'_> {
         });
         let metadata = ObjectMeta {
             name: Some(name.to_owned()),
-            namespace: self.cluster.namespace(),
+            namespace: Some(user.namespace.clone()),
             labels: Some(labels.map(|(k, v)| (k.to_owned(), v.to_owned())).into()),
             owner_references: owner.map(|owner| vec![owner]),
             ..ObjectMeta::default()
@@ -489,9 +501,7 @@ impl UserSecretReconciler<'_> {
         let certified = self.add_connection(user, &mut data);
         if data != secret.data {
             let (context, metadata) = (&*self.shared.context, ObjectMeta::default());
-            secret
-                .replace(context, self.cluster, metadata, data)
-                .await?;
+            secret.replace(context, metadata, data).await?;
         }
         certified.map_err(|problem| secrets::unusable(&name, &problem))?;
         Ok(renewal)
@@ -517,8 +527,7 @@ impl UserSecretReconciler<'_> {
             )),
         };
         // While the servers move to another TLS Secret, clients trust what the operator trusts.
-        let namespace = self.cluster.namespace().unwrap_or_default();
-        let in_use = self.shared.context.clients.trust(&namespace, &cluster);
+        let in_use = self.shared.context.clients.trust(&self.namespace, &cluster);
         let own = self.ca.as_ref().map(authority::trust_bundle);
         match security::merge_bundles(own.into_iter().chain(in_use)) {
             Some(trusted) => data.insert(CA_CERTIFICATE.to_owned(), trusted),

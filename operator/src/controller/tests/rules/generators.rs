@@ -33,6 +33,8 @@ const CLUSTER: FieldGenerators = &[
         {"type": "NodePort", "firstPort": 31000, "host": "mq.example.org", "grpcBootstrapPort": 30999, "externalTrafficPolicy": "Local"},
         {"type": "LoadBalancer", "annotations": {"a": "b"}, "loadBalancerClass": "example.org/lb",
             "loadBalancerSourceRanges": ["203.0.113.0/24"], "ipFamilyPolicy": "PreferDualStack"}]"#),
+    ("tenants", r#"[null, [{"namespace": "billing", "prefix": "billing-", "quota": {"topics": 1, "queues": 1, "consumerGroups": 1, "users": 1,
+        "perUser": {"messagesInPerSecond": 1, "bytesInPerSecond": 1, "messagesOutPerSecond": 1, "bytesOutPerSecond": 1, "connections": 1, "waitingPolls": 1}}}]]"#),
     ("networkPolicy.enabled", "[true, false]"),
     ("networkPolicy.clients", r#"[null, [{"podSelector": {}}]]"#),
     ("networkPolicy.consoleClients", r#"[null, [{"podSelector": {}}]]"#),
@@ -95,12 +97,13 @@ const POD: FieldGenerators = &[
     ("volumeMounts", r#"[null, [{"name": "a", "mountPath": "/a", "subPath": "a", "readOnly": true}]]"#),
 ];
 
+const CLUSTER_REFS: &str = r#"[{"name": "demo"}, {"name": "demo", "namespace": "shop"}]"#;
 const QUOTAS: &str = r#"[null, {}, {"messagesInPerSecond": 1, "bytesInPerSecond": 1, "messagesOutPerSecond": 1,
     "bytesOutPerSecond": 1, "connections": 1, "waitingPolls": 1}]"#;
 
 #[rustfmt::skip]
 const TOPIC: FieldGenerators = &[
-    ("clusterRef", r#"[{"name": "demo"}]"#),
+    ("clusterRef", CLUSTER_REFS),
     ("topic", r#"[null, "NAME"]"#),
     ("queues", "[1, 4]"),
     ("permission", r#"["ReadWrite", "ReadOnly"]"#),
@@ -114,7 +117,7 @@ const TOPIC: FieldGenerators = &[
 
 #[rustfmt::skip]
 const CONSUMER_GROUP: FieldGenerators = &[
-    ("clusterRef", r#"[{"name": "demo"}]"#),
+    ("clusterRef", CLUSTER_REFS),
     ("group", r#"[null, "NAME"]"#),
     ("enabled", "[true, false]"),
     ("broadcasting", "[true, false]"),
@@ -128,7 +131,7 @@ const CONSUMER_GROUP: FieldGenerators = &[
 
 #[rustfmt::skip]
 const USER: FieldGenerators = &[
-    ("clusterRef", r#"[{"name": "demo"}]"#),
+    ("clusterRef", CLUSTER_REFS),
     ("user", r#"[null, "NAME"]"#),
     ("publish", r#"[null, ["orders"]]"#),
     ("consume", r#"[null, ["audit*"]]"#),

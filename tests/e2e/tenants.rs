@@ -1,0 +1,74 @@
+//! Topics and users in another namespace than their cluster.
+
+use anyhow::{Result, ensure};
+use operator_core::api::{RocketTopic, RocketUser};
+use serde_json::{Value, json};
+
+use crate::clients::JAVA;
+use crate::kubernetes::{TestNamespace, wait_until};
+use crate::scenarios::{NAMESRV, cluster};
+use crate::security::client_options;
+use crate::topics::{check_ready, list, object};
+
+/// The label of the tenant's namespace.
+const TENANT: &str = "tenant_of_a_cluster";
+
+/// A tenant brings a password, uses its own topic and no other, and loses its user with its grant.
+pub(crate) async fn a_tenant_keeps_to_its_prefix(space: TestNamespace) -> Result<()> {
+    let tenant = space.world.namespace(TENANT).await?;
+    let result = use_cluster(&space, &tenant).await;
+    space.world.delete_namespaces(TENANT).await;
+    result
+}
+
+async fn use_cluster(space: &TestNamespace, tenant: &TestNamespace) -> Result<()> {
+    let declare = |kind: &str, name: &str, mut spec: Value| {
+        spec["clusterRef"] = json!({"name": "demo", "namespace": space.name});
+        object(kind, name, spec)
+    };
+    let mut demo = cluster("demo", "single-master", json!({}));
+    demo["spec"]["security"] = json!({"authentication": {}, "tls": {}});
+    // The consumer groups of the test's clients begin with it.
+    demo["spec"]["tenants"] = json!([{"namespace": tenant.name, "prefix": "c-"}]);
+    let salaries = declare("RocketTopic", "salaries", json!({}));
+    space.apply(&list(&[demo, salaries.clone()])).await?;
+    let user = json!({
+        "user": "c-shop", "publish": ["c-*"], "consume": ["c-*"], "consumerGroups": ["c-*"],
+        "passwordSecretRef": {"name": "vault"},
+    });
+    let own = declare("RocketTopic", "c-orders", json!({}));
+    let objects = [own, salaries, declare("RocketUser", "shop", user)];
+    tenant.apply(&list(&objects)).await?;
+    let clients = space.clients(None).await?;
+    space.wait_ready("demo").await?;
+
+    wait_until("the tenant's objects to be looked at", async || {
+        let own = tenant.get::<RocketTopic>("c-orders").await?;
+        check_ready(own.metadata.generation, own.status)?;
+        let foreign = tenant.get::<RocketTopic>("salaries").await?.status;
+        let user = tenant.get::<RocketUser>("shop").await?.status;
+        let said = format!("{foreign:?} {user:?}");
+        ensure!(
+            said.contains("NotAllowed") && said.contains("WaitsForSecret"),
+            "{said}"
+        );
+        Ok(())
+    })
+    .await?;
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "vault"}, "stringData": {"password": "from-the-vault"}});
+    tenant.apply(&secret).await?;
+    let options = client_options(tenant).await?;
+    ensure!(options[2].ends_with("=from-the-vault"), "another password");
+    let signed = clients.with(&options);
+    signed.exchange_java(JAVA[1], NAMESRV, "c-orders").await?;
+    let said = signed.expect_rejected(NAMESRV, "salaries").await?;
+    ensure!(said.contains("permission"), "{said}");
+
+    space
+        .patch("demo", &json!({"spec": {"tenants": null}}))
+        .await?;
+    wait_until("the user to be revoked", async || {
+        signed.expect_rejected(NAMESRV, "c-orders").await.map(drop)
+    })
+    .await
+}
