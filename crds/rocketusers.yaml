@@ -126,6 +126,7 @@ spec:
                     minimum: 0.0
                     type: integer
                 type: object
+                x-kubernetes-map-type: atomic
               passwordSecretRef:
                 description: |-
                   A Secret of yours with the password. The operator waits for it, and never creates or changes

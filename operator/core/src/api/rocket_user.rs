@@ -101,6 +101,7 @@ pub struct RocketUserSpec {
     /// A new password, while the old one stays valid for some time. It comes with a new username
     /// in the Secret: NAME@GENERATION.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub password_renewal: Option<RenewalSpec>,
     /// Whether the Secret also has a client certificate, in tls.crt and tls.key. The cluster needs
     /// the operator's own CA.

@@ -467,6 +467,26 @@ fn rules_of_the_definitions() {
     }
 }
 
+/// Otherwise server-side apply refuses the step from `{a: 1}` to `{}`.
+#[test]
+fn objects_that_may_be_empty_are_atomic() {
+    for crd in crate::api::crds() {
+        let schema = json!(crd.spec.versions[0].schema);
+        let fields = &schema["openAPIV3Schema"]["properties"]["spec"]["properties"];
+        let kind = &crd.spec.names.kind;
+        for (name, field) in fields
+            .as_object()
+            .filter(|_| kind != "RocketCluster")
+            .into_iter()
+            .flatten()
+        {
+            if field["type"] == "object" && field["required"].is_null() {
+                assert_eq!(field["x-kubernetes-map-type"], "atomic", "{kind}: {name}");
+            }
+        }
+    }
+}
+
 #[test]
 fn credentials_stay_while_the_cluster_is_unavailable_and_count_for_one_uid() {
     let mut object = topic("orders", 0, json!({}));
