@@ -15,7 +15,7 @@ spec:
   scope: Namespaced
   versions:
   - additionalPrinterColumns:
-    - jsonPath: .spec.cluster
+    - jsonPath: .spec.clusterRef.name
       name: Cluster
       type: string
     - jsonPath: .status.name
@@ -45,18 +45,46 @@ spec:
           spec:
             description: A user of a RocketCluster.
             properties:
+              bindingSecretRef:
+                description: |-
+                  The Secret that the operator writes for the application: username, password, addresses and
+                  certificates. Default: NAME-rocketmq-user.
+                properties:
+                  name:
+                    description: The name of a Secret in the namespace of this object.
+                    maxLength: 253
+                    minLength: 1
+                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                    type: string
+                required:
+                - name
+                type: object
               clientCertificate:
                 description: |-
                   Whether the Secret also has a client certificate, in tls.crt and tls.key. The cluster needs
-                  spec.security.tls without secretName.
+                  the operator's own CA.
                 type: boolean
-              cluster:
+              clusterRef:
                 description: |-
-                  The RocketCluster, in the same namespace. It needs spec.security.authentication. Cannot be
+                  The RocketCluster. It needs spec.security.authentication. Cannot be
                   changed.
-                maxLength: 41
-                minLength: 1
-                type: string
+                properties:
+                  name:
+                    description: The name of the RocketCluster.
+                    maxLength: 41
+                    minLength: 1
+                    type: string
+                  namespace:
+                    description: |-
+                      Its namespace. Default: that of this object. A cluster in another one must have the
+                      namespace of this object in spec.tenants.
+                    maxLength: 63
+                    minLength: 1
+                    pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                    type: string
+                required:
+                - name
+                type: object
               consume:
                 description: |-
                   Topics that the user may consume, with a consumer group of consumerGroups. Names may end
@@ -89,18 +117,37 @@ spec:
                     maximum: 1000.0
                     minimum: 1.0
                     type: integer
-                  overlap:
+                  overlapSeconds:
                     description: |-
-                      The time that clients get to take over what is new; at most 90d. 0s revokes the old
-                      credential. Default: 7d for a password; 30d for each of the two waits of an authority.
-                    maxLength: 8
-                    pattern: ^(0|[1-9][0-9]*)[smhd]$
-                    type: string
+                      The time that clients get to take over what is new. 0 revokes the old credential. Default:
+                      7 days for a password; 30 days for each of the two waits of an authority.
+                    format: int32
+                    maximum: 7776000.0
+                    minimum: 0.0
+                    type: integer
                 type: object
-                x-kubernetes-validations:
-                - fieldPath: .overlap
-                  message: must be from 0s to 90d
-                  rule: "!has(self.overlap) || [int(self.overlap.substring(0, size(self.overlap) - 1)) * {'s': 1, 'm': 60, 'h': 3600, 'd': 86400}[self.overlap.substring(size(self.overlap) - 1)]].all(s, s >= 0 && s <= 7776000)"
+                x-kubernetes-map-type: atomic
+              passwordSecretRef:
+                description: |-
+                  A Secret of yours with the password. The operator waits for it, and never creates or changes
+                  it. Default: the operator makes a password.
+                properties:
+                  key:
+                    default: password
+                    description: The key with the password.
+                    maxLength: 253
+                    minLength: 1
+                    pattern: ^[-._a-zA-Z0-9]+$
+                    type: string
+                  name:
+                    description: The name of a Secret in the namespace of this object.
+                    maxLength: 253
+                    minLength: 1
+                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                    type: string
+                required:
+                - name
+                type: object
               permissions:
                 description: |-
                   Other permissions, one for each resource. It replaces what the lists above say about this
@@ -204,14 +251,7 @@ spec:
                     minimum: 1.0
                     type: integer
                 type: object
-              secretName:
-                description: |-
-                  The Secret with username and password. If it exists, its password is used. Default:
-                  NAME-rocketmq-user.
-                maxLength: 253
-                minLength: 1
-                pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
-                type: string
+                x-kubernetes-map-type: atomic
               superUser:
                 default: false
                 description: Whether the user may do everything.
@@ -223,12 +263,12 @@ spec:
                 pattern: ^[a-zA-Z0-9._-]+$
                 type: string
             required:
-            - cluster
+            - clusterRef
             type: object
             x-kubernetes-validations:
-            - fieldPath: .cluster
-              message: "spec.cluster cannot be changed: create another RocketUser"
-              rule: self.cluster == oldSelf.cluster
+            - fieldPath: .clusterRef
+              message: "spec.clusterRef cannot be changed: create another RocketUser"
+              rule: self.clusterRef == oldSelf.clusterRef
           status:
             default:
               observedGeneration: -1
@@ -325,6 +365,8 @@ spec:
           rule: "(has(self.spec.user) ? self.spec.user : self.metadata.name) == (has(oldSelf.spec.user) ? oldSelf.spec.user : oldSelf.metadata.name)"
         - message: "admin and rocketcluster are users of the RocketCluster itself: choose another name with spec.user"
           rule: "!((has(self.spec.user) ? self.spec.user : self.metadata.name).matches('^(admin|rocketcluster(-[0-9]+)?)$'))"
+        - message: "spec.passwordSecretRef names the Secret that the operator writes: give one of the two another name"
+          rule: "!has(self.spec.passwordSecretRef) || self.spec.passwordSecretRef.name != (has(self.spec.bindingSecretRef) ? self.spec.bindingSecretRef.name : self.metadata.name + '-rocketmq-user')"
     served: true
     storage: true
     subresources:

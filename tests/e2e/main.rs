@@ -24,6 +24,7 @@ mod scenarios;
 mod security;
 mod spec;
 mod stats;
+mod tenants;
 mod topics;
 
 use std::num::NonZero;

@@ -57,6 +57,7 @@ use crate::spec::{
     an_unknown_field_changes_nothing, features_survive_losing_their_fields,
     the_smallest_file_fits_a_quota,
 };
+use crate::tenants::a_tenant_keeps_to_its_prefix;
 use crate::topics::{objects_are_deleted_without_an_operator, topics_and_groups_are_objects};
 
 /// The address for applications in the same namespace.
@@ -107,6 +108,7 @@ scenarios! {
     users_sign_in_and_others_are_refused;
     credentials_are_renewed_under_load;
     topics_and_groups_are_objects;
+    a_tenant_keeps_to_its_prefix;
     the_same_file_restores_a_lost_namespace;
     a_cluster_takes_over_from_apache_masters;
     a_new_dledger_group_begins_with_the_backup_of_another;

@@ -11,6 +11,8 @@
 
 pub mod accounts;
 mod patch;
+mod placement;
+pub mod tenants;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,14 +24,20 @@ use protocol::quota::Quota;
 use self::accounts::UserSecretOptions;
 pub use self::patch::{BrokerMetadataEntry, UserAccount};
 use self::patch::{ConsumerGroupPatch, DELETE, MetadataPatch, TopicPatch, UserPatch};
+pub use self::placement::{TopicPlacements, place_ordered_topics};
+use self::placement::{awaits_all_groups, template};
 use crate::api::{
-    CleanupPolicy, MessageType, MetadataResourceStatus, OrderPlacement, RocketConsumerGroup,
-    RocketTopic, RocketUser, RocketUserSpec, TopicPermission, VolumeRetentionPolicy,
+    CleanupPolicy, ClusterReference, DurationSpec, MessageType, MetadataResourceStatus,
+    OrderPlacement, PasswordSecretReference, RocketConsumerGroup, RocketTopic, RocketUser,
+    RocketUserSpec, TopicPermission, VolumeRetentionPolicy,
 };
 use crate::names;
-use crate::plan::scaling::{COMPACTION, FIFO, TopicSummary};
+use crate::plan::scaling::{COMPACTION, FIFO};
 use crate::status::{ConditionUpdate, READY, RECONCILING, STALLED, condition};
 use crate::text::list;
+
+/// The group with which tools and the console read messages.
+const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 
 /// Topics, consumer groups or users of a broker, by name.
 pub type BrokerMetadataTable = BTreeMap<String, BrokerMetadataEntry>;
@@ -52,7 +60,8 @@ impl MetadataResourceKind {
         }
     }
 
-    fn resource(self) -> &'static str {
+    /// The kind of the object.
+    pub fn resource(self) -> &'static str {
         match self {
             Self::Topic => "RocketTopic",
             Self::ConsumerGroup => "RocketConsumerGroup",
@@ -74,6 +83,11 @@ impl MetadataResourceKind {
 pub struct DesiredMetadata {
     /// `metadata.name`.
     pub object: String,
+    pub namespace: String,
+    /// Whether its cluster is in another namespace.
+    pub is_tenant: bool,
+    /// Whether its name has not been recorded for its namespace before: see [`tenants`].
+    has_new_claim: bool,
     pub uid: Option<String>,
     pub created: Option<Time>,
     pub generation: Option<i64>,
@@ -82,27 +96,64 @@ pub struct DesiredMetadata {
     /// The fields that the spec has.
     patch: MetadataPatch,
     pub when_deleted: VolumeRetentionPolicy,
-    /// The Secret of a user. Its password becomes part of the patch.
+    /// The Secret that the operator writes for a user. Its password becomes part of the patch.
     pub secret: Option<String>,
+    /// Where that password comes from, unless the operator makes it.
+    pub password_secret: Option<PasswordSecretReference>,
     pub options: UserSecretOptions,
-    /// What is wrong with the Secret, as a sentence: only the user can help.
-    pub problem: Option<String>,
+    pub problem: Option<MetadataProblem>,
     pub status: Option<MetadataResourceStatus>,
+}
+
+/// Why an object cannot become ready, whatever the brokers do. Each has a sentence.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MetadataProblem {
+    /// Another program may still deliver it.
+    WaitsForSecret(String),
+    SecretNotUsable(String),
+    /// A tenant asks for what it may not have.
+    NotAllowed(String),
+    QuotaExceeded(String),
+    WaitsForBrokers(String),
+}
+
+impl MetadataProblem {
+    /// The condition that is true meanwhile, its reason and its message.
+    fn parts(&self) -> (&'static str, &'static str, &str) {
+        match self {
+            Self::WaitsForSecret(message) => (RECONCILING, "WaitsForSecret", message),
+            Self::SecretNotUsable(message) => (STALLED, "SecretNotUsable", message),
+            Self::NotAllowed(message) => (STALLED, "NotAllowed", message),
+            Self::QuotaExceeded(message) => (STALLED, "QuotaExceeded", message),
+            Self::WaitsForBrokers(message) => (RECONCILING, "WaitsForBrokers", message),
+        }
+    }
+
+    pub fn message(&self) -> &str {
+        self.parts().2
+    }
+
+    fn conditions(&self) -> Vec<ConditionUpdate> {
+        let (outlook, reason, message) = self.parts();
+        vec![
+            ConditionUpdate::new(READY, false, reason, message),
+            ConditionUpdate::new(outlook, true, reason, message),
+        ]
+    }
 }
 
 /// A kind of object that stands for something in the brokers.
 pub trait MetadataCustomResource {
     const KIND: MetadataResourceKind;
-    /// The name of its RocketCluster.
-    fn cluster(&self) -> &str;
+    fn cluster(&self) -> &ClusterReference;
     fn declaration(&self) -> DesiredMetadata;
 }
 
 impl MetadataCustomResource for RocketTopic {
     const KIND: MetadataResourceKind = MetadataResourceKind::Topic;
 
-    fn cluster(&self) -> &str {
-        &self.spec.cluster
+    fn cluster(&self) -> &ClusterReference {
+        &self.spec.cluster_ref
     }
 
     fn declaration(&self) -> DesiredMetadata {
@@ -133,11 +184,12 @@ impl MetadataCustomResource for RocketTopic {
                 OrderPlacement::Broker => PLACEMENT_BROKER,
             }),
             cleanup_policy: cleanup,
-            lite_expiration_minutes: spec.lite_topic_expiration_minutes,
+            lite_expiration_minutes: spec.lite_topic_expiration.map(expiration_minutes),
             quota: spec.quota.as_ref().map(Quota::from),
         });
         declaration(
             &self.metadata,
+            &spec.cluster_ref,
             spec.topic.as_ref(),
             patch,
             spec.when_deleted,
@@ -146,11 +198,19 @@ impl MetadataCustomResource for RocketTopic {
     }
 }
 
+/// The value of [`protocol::lite::EXPIRATION`].
+fn expiration_minutes(expiration: DurationSpec) -> i64 {
+    match expiration.as_secs() {
+        0 => -1,
+        seconds => (seconds + 59) / 60,
+    }
+}
+
 impl MetadataCustomResource for RocketConsumerGroup {
     const KIND: MetadataResourceKind = MetadataResourceKind::ConsumerGroup;
 
-    fn cluster(&self) -> &str {
-        &self.spec.cluster
+    fn cluster(&self) -> &ClusterReference {
+        &self.spec.cluster_ref
     }
 
     fn declaration(&self) -> DesiredMetadata {
@@ -165,6 +225,7 @@ impl MetadataCustomResource for RocketConsumerGroup {
         });
         declaration(
             &self.metadata,
+            &spec.cluster_ref,
             spec.group.as_ref(),
             patch,
             spec.when_deleted,
@@ -175,6 +236,7 @@ impl MetadataCustomResource for RocketConsumerGroup {
 
 fn declaration(
     meta: &ObjectMeta,
+    cluster: &ClusterReference,
     name: Option<&String>,
     patch: MetadataPatch,
     when_deleted: VolumeRetentionPolicy,
@@ -183,12 +245,16 @@ fn declaration(
     let object = meta.name.clone().unwrap_or_default();
     DesiredMetadata {
         name: name.unwrap_or(&object).clone(),
+        namespace: meta.namespace.clone().unwrap_or_default(),
+        is_tenant: cluster.namespace.is_some() && cluster.namespace != meta.namespace,
+        has_new_claim: false,
         uid: meta.uid.clone(),
         created: meta.creation_timestamp.clone(),
         generation: meta.generation,
         patch,
         when_deleted,
         secret: None,
+        password_secret: None,
         options: UserSecretOptions::default(),
         problem: None,
         status: status.cloned(),
@@ -199,8 +265,8 @@ fn declaration(
 impl MetadataCustomResource for RocketUser {
     const KIND: MetadataResourceKind = MetadataResourceKind::User;
 
-    fn cluster(&self) -> &str {
-        &self.spec.cluster
+    fn cluster(&self) -> &ClusterReference {
+        &self.spec.cluster_ref
     }
 
     fn declaration(&self) -> DesiredMetadata {
@@ -212,15 +278,17 @@ impl MetadataCustomResource for RocketUser {
             quota: spec.quota.as_ref().map(Quota::from),
         });
         let object = self.metadata.name.as_deref().unwrap_or_default();
-        let secret = spec.secret_name.clone();
+        let secret = spec.binding_secret_ref.clone().map(|secret| secret.name);
         DesiredMetadata {
             secret: Some(secret.unwrap_or_else(|| names::user_secret(object))),
+            password_secret: spec.password_secret_ref.clone(),
             options: UserSecretOptions {
                 renewal: spec.password_renewal.unwrap_or_default(),
                 client_certificate: spec.client_certificate,
             },
             ..declaration(
                 &self.metadata,
+                &spec.cluster_ref,
                 spec.user.as_ref(),
                 patch,
                 VolumeRetentionPolicy::Delete,
@@ -235,7 +303,7 @@ fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
     let tools = if spec.consume.is_empty() {
         Vec::new()
     } else {
-        vec!["TOOLS_CONSUMER".to_owned()]
+        vec![TOOLS_GROUP.to_owned()]
     };
     let mut all = BTreeMap::new();
     for (names, kind, action) in [
@@ -284,6 +352,9 @@ fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
 pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata {
     DesiredMetadata {
         object: secret.to_owned(),
+        namespace: String::new(),
+        is_tenant: false,
+        has_new_claim: false,
         uid: None,
         // This makes it the oldest.
         created: None,
@@ -297,6 +368,7 @@ pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata
         }),
         when_deleted: VolumeRetentionPolicy::Retain,
         secret: None,
+        password_secret: None,
         options: UserSecretOptions::default(),
         problem: None,
         status: None,
@@ -304,6 +376,16 @@ pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata
 }
 
 impl DesiredMetadata {
+    /// Namespace and name of the object.
+    pub fn id(&self) -> (String, String) {
+        (self.namespace.clone(), self.object.clone())
+    }
+
+    /// Of several objects with one name in RocketMQ, the lowest counts.
+    fn rank(&self) -> (bool, Option<&Time>, &str) {
+        (self.is_tenant, self.created.as_ref(), &self.object)
+    }
+
     /// Adds the password of a user.
     pub fn set_password(&mut self, password: &str) {
         if let MetadataPatch::User(user) = &mut self.patch {
@@ -323,7 +405,8 @@ pub struct BrokerGroupMetadata {
     pub in_use: BTreeMap<String, i32>,
     /// It is being removed, so nothing new is created there.
     pub leaves: bool,
-    /// See [`pin_ordered_topics`].
+    /// The ordered topics that belong here, and those that do not: see [`place_ordered_topics`].
+    pub placed: BTreeSet<String>,
     pub without: BTreeSet<String>,
 }
 
@@ -334,39 +417,14 @@ impl BrokerGroupMetadata {
             table,
             in_use: BTreeMap::new(),
             leaves: false,
+            placed: BTreeSet::new(),
             without: BTreeSet::new(),
         }
     }
-}
 
-/// Ordered topics stay only where they are, because with more queues a key goes to another queue.
-/// `rebalanced` are those that the user wants on all broker groups.
-pub fn pin_ordered_topics(brokers: &mut [BrokerGroupMetadata], rebalanced: &[String]) {
-    let rows = brokers
-        .iter()
-        .flat_map(|broker| broker.table.iter().flatten());
-    let ordered: BTreeSet<String> = rows
-        .filter(|(name, row)| is_ordered(row) && !rebalanced.contains(name))
-        .map(|(name, _)| name.clone())
-        .collect();
-    for broker in brokers {
-        if let Ok(table) = &broker.table {
-            let lacks = ordered.iter().filter(|name| !table.contains_key(*name));
-            broker.without = lacks.cloned().collect();
-        }
+    fn row(&self, name: &str) -> Option<&BrokerMetadataEntry> {
+        self.table.as_ref().ok()?.get(name)
     }
-}
-
-fn is_ordered(row: &BrokerMetadataEntry) -> bool {
-    row.as_topic()
-        .is_some_and(|topic| TopicSummary::from(topic).ordered)
-}
-
-/// Whether the creation of an ordered topic has to wait. A group that does not answer may have it
-/// already, and then more queues would move its keys.
-fn awaits_all_groups(declaration: &DesiredMetadata, brokers: &[BrokerGroupMetadata]) -> bool {
-    brokers.iter().any(|broker| broker.table.is_err())
-        && is_ordered(&declaration.patch.apply(&declaration.name, None, None))
 }
 
 /// What has to be done.
@@ -407,7 +465,9 @@ pub fn plan(
     brokers: &[BrokerGroupMetadata],
     noted: &BTreeSet<String>,
 ) -> MetadataReconcilePlan {
-    let owners = owners(declarations);
+    let mut owners = owners(declarations);
+    // It must not keep the account of a deleted object alive, nor take another one along.
+    owners.retain(|_, owner| !owner.lacks_account());
     let mut plan = MetadataReconcilePlan::default();
     for (name, owner) in &owners {
         if owner.when_deleted == VolumeRetentionPolicy::Delete {
@@ -417,7 +477,9 @@ pub fn plan(
             let Ok(table) = &broker.table else { continue };
             let before = table.get(*name);
             // Until a group is gone, consumers read from it.
-            let is_left_out = broker.leaves && kind != MetadataResourceKind::User
+            let is_left_out = broker.leaves
+                && kind != MetadataResourceKind::User
+                && !broker.placed.contains(*name)
                 || broker.without.contains(*name)
                 || awaits_all_groups(owner, brokers);
             let is_impossible = owner.lacks_password()
@@ -427,7 +489,8 @@ pub fn plan(
                 continue;
             }
             let in_use = broker.in_use.get(*name).copied();
-            let after = owner.patch.apply(name, before, in_use);
+            let base = before.or_else(|| template(brokers, name));
+            let after = owner.patch.apply(name, base, in_use);
             if before != Some(&after) {
                 plan.changes.push(PlannedMetadataChange {
                     broker: broker.name.clone(),
@@ -443,10 +506,7 @@ pub fn plan(
         .filter(|name| !owners.contains_key(name.as_str()))
     {
         plan.notes.insert(name.clone());
-        let has = |broker: &&BrokerGroupMetadata| {
-            let table = broker.table.as_ref();
-            table.is_ok_and(|table| table.contains_key(name))
-        };
+        let has = |broker: &&BrokerGroupMetadata| broker.row(name).is_some();
         plan.deletions.push(PlannedMetadataDeletion {
             name: name.clone(),
             brokers: brokers.iter().filter(has).map(|b| b.name.clone()).collect(),
@@ -456,15 +516,13 @@ pub fn plan(
     plan
 }
 
-/// The oldest object of each name. Objects of the same second are ordered by their names.
+/// The oldest object of each name; those of tenants come last. Objects of the same second are
+/// ordered by their names.
 pub fn owners(declarations: &[DesiredMetadata]) -> BTreeMap<&str, &DesiredMetadata> {
     let mut owners: BTreeMap<&str, &DesiredMetadata> = BTreeMap::new();
-    fn age(declaration: &DesiredMetadata) -> (Option<&Time>, &str) {
-        (declaration.created.as_ref(), &declaration.object)
-    }
     for declaration in declarations {
         let owner = owners.entry(&declaration.name).or_insert(declaration);
-        if age(declaration) < age(owner) {
+        if declaration.rank() < owner.rank() {
             *owner = declaration;
         }
     }
@@ -535,12 +593,16 @@ pub fn status(
 ) -> MetadataResourceStatus {
     let (name, noun) = (&declaration.name, kind.noun());
     let owner = owners.get(name.as_str());
-    if let Some(owner) = owner.filter(|owner| owner.object != declaration.object) {
+    if let Some(owner) = owner.filter(|owner| owner.id() != declaration.id()) {
+        let other = if owner.is_tenant == declaration.is_tenant {
+            let (resource, object) = (kind.resource(), &owner.object);
+            format!("{resource} {object}, which is older: delete one of the two")
+        } else {
+            "the namespace of the RocketCluster: choose another name".to_owned()
+        };
         let message = format!(
-            "{}: the {noun} {name} belongs to {} {}, which is older: delete one of the two",
-            kind.name_field(),
-            kind.resource(),
-            owner.object
+            "{}: the {noun} {name} belongs to {other}",
+            kind.name_field()
         );
         let ready = ConditionUpdate::new(READY, false, "NotTheOldest", &message);
         let stalled = ConditionUpdate::new(STALLED, true, "NotTheOldest", &message);
@@ -556,9 +618,7 @@ pub fn status(
         ..status_with(declaration, says, groups, now)
     };
     if let Some(problem) = &declaration.problem {
-        let ready = ConditionUpdate::new(READY, false, "SecretNotUsable", problem);
-        let stalled = ConditionUpdate::new(STALLED, true, "SecretNotUsable", problem);
-        return reconciled(vec![ready, stalled], None);
+        return reconciled(problem.conditions(), None);
     }
     let (mut refused, mut waits, mut left) = (Vec::new(), Vec::new(), Vec::new());
     if let Some(secret) = &declaration.secret {

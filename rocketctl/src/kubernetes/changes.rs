@@ -10,6 +10,7 @@ use operator_core::build::{LABEL_CLUSTER, build};
 use operator_core::plan::desired_pods;
 use operator_core::plan::forecast::forecast;
 use operator_core::status::PROGRESSING;
+use operator_core::topics::MetadataCustomResource as _;
 use operator_core::validate::{OperatorDefaults, validate};
 use serde_json::{Value, from_value};
 
@@ -95,7 +96,8 @@ fn ordered_topics(cluster: &str, topics: &[RocketTopic]) -> BTreeMap<String, i32
             .0
             .parse()
             .ok()?;
-        (is_ordered && spec.cluster == cluster).then_some((status.name.clone()?, groups))
+        let is_own = spec.cluster_ref.name == cluster && !topic.declaration().is_tenant;
+        (is_ordered && is_own).then_some((status.name.clone()?, groups))
     };
     topics.iter().filter_map(placement).collect()
 }
@@ -214,7 +216,7 @@ mod tests {
     fn whose_keys_a_change_moves() {
         let topic = serde_json::json!({
             "metadata": {"name": "orders"},
-            "spec": {"cluster": "demo", "messageType": "FIFO"},
+            "spec": {"clusterRef": {"name": "demo"}, "messageType": "FIFO"},
             "status": {"name": "orders", "brokerGroups": "2/2"},
         });
         let (old, topics) = (

@@ -3,6 +3,7 @@
 mod access;
 mod backup;
 mod bootstrap;
+mod cluster_reference;
 mod console;
 mod disruption_budget;
 mod duration;
@@ -23,6 +24,7 @@ mod secret_reference;
 mod security;
 mod status;
 mod strict;
+mod tenants;
 mod updates;
 
 use std::collections::BTreeMap;
@@ -30,6 +32,7 @@ use std::collections::BTreeMap;
 pub use access::{ExternalAccessSpec, ExternalAccessType, ExternalTrafficPolicy, IpFamilyPolicy};
 pub use backup::{BackupSpec, RestoreDrillSpec, RestoreDrillStatus, RestoreSpec};
 pub use bootstrap::BootstrapSpec;
+pub use cluster_reference::{ClusterReference, LocalClusterReference};
 pub use console::{AuthProxySpec, ConsoleIngressSpec, ConsoleSpec, ConsoleStatus};
 pub use disruption_budget::{DisruptionBudgetPolicy, DisruptionBudgetSpec};
 pub(crate) use duration::DurationRange;
@@ -60,7 +63,7 @@ pub use rocket_topic::{
 };
 pub use rocket_user::{PermissionDecision, RocketUser, RocketUserSpec, UserAction, UserPermission};
 pub use scaling::{ScaleInSpec, ScaleInStatus, ScaleInStep};
-pub use secret_reference::SecretReference;
+pub use secret_reference::{PasswordSecretReference, SecretReference};
 pub use security::{
     AuthenticationSpec, BrokersPasswordRenewalSpec, MAX_RENEWAL_GENERATION, RenewalSpec,
     SecurityEnforcementMode, SecuritySpec, TlsSpec,
@@ -71,6 +74,7 @@ pub use status::{
     NameServerPodStatus, NameServersStatus, PodPlacement, RocketClusterStatus,
 };
 pub use strict::{UnreadableField, from_value_strict};
+pub use tenants::{TenantQuotaSpec, TenantSpec};
 pub use updates::{ClusterUpdatesSpec, DayOfWeek, MaintenanceWindow, UpdatePolicy};
 
 /// API group of everything here.

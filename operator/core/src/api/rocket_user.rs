@@ -7,8 +7,10 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::cluster_reference::ClusterReference;
 use super::metadata_status::MetadataResourceStatus;
 use super::quota::QuotaSpec;
+use super::secret_reference::{PasswordSecretReference, SecretReference};
 use super::security::RenewalSpec;
 
 /// A user of a RocketCluster.
@@ -24,7 +26,7 @@ use super::security::RenewalSpec;
     derive = "PartialEq",
     cel,
     label("servicebinding.io/provisioned-service", "true"),
-    printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
+    printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.clusterRef.name"),
     printcolumn(name = "User", type_ = "string", json_path = ".status.name"),
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].status"),
     printcolumn(name = "Groups", type_ = "string", json_path = ".status.brokerGroups", description = "broker groups that have the user as requested / all"),
@@ -34,17 +36,18 @@ use super::security::RenewalSpec;
         .message("spec.user cannot be changed, because clients sign in with it: create another RocketUser"),
     validation = Rule::new("!((has(self.spec.user) ? self.spec.user : self.metadata.name).matches('^(admin|rocketcluster(-[0-9]+)?)$'))")
         .message("admin and rocketcluster are users of the RocketCluster itself: choose another name with spec.user"),
+    validation = Rule::new("!has(self.spec.passwordSecretRef) || self.spec.passwordSecretRef.name != (has(self.spec.bindingSecretRef) ? self.spec.bindingSecretRef.name : self.metadata.name + '-rocketmq-user')")
+        .message("spec.passwordSecretRef names the Secret that the operator writes: give one of the two another name"),
 )]
 #[x_kube(
-    validation = Rule::new("self.cluster == oldSelf.cluster").field_path(".cluster")
-        .message("spec.cluster cannot be changed: create another RocketUser"),
+    validation = Rule::new("self.clusterRef == oldSelf.clusterRef").field_path(".clusterRef")
+        .message("spec.clusterRef cannot be changed: create another RocketUser"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RocketUserSpec {
-    /// The RocketCluster, in the same namespace. It needs spec.security.authentication. Cannot be
+    /// The RocketCluster. It needs spec.security.authentication. Cannot be
     /// changed.
-    #[schemars(length(min = 1, max = 41))]
-    pub cluster: String,
+    pub cluster_ref: ClusterReference,
     /// The name of the user. Default: metadata.name. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253), regex(pattern = r"^[a-zA-Z0-9._-]+$"))]
@@ -87,20 +90,21 @@ pub struct RocketUserSpec {
     /// without this field, brokers keep those that they have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<QuotaSpec>,
-    /// The Secret with username and password. If it exists, its password is used. Default:
-    /// NAME-rocketmq-user.
+    /// A Secret of yours with the password. The operator waits for it, and never creates or changes
+    /// it. Default: the operator makes a password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(
-        length(min = 1, max = 253),
-        regex(pattern = r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$")
-    )]
-    pub secret_name: Option<String>,
+    pub password_secret_ref: Option<PasswordSecretReference>,
+    /// The Secret that the operator writes for the application: username, password, addresses and
+    /// certificates. Default: NAME-rocketmq-user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub binding_secret_ref: Option<SecretReference>,
     /// A new password, while the old one stays valid for some time. It comes with a new username
     /// in the Secret: NAME@GENERATION.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub password_renewal: Option<RenewalSpec>,
     /// Whether the Secret also has a client certificate, in tls.crt and tls.key. The cluster needs
-    /// spec.security.tls without secretName.
+    /// the operator's own CA.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub client_certificate: bool,
 }

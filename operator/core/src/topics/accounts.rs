@@ -56,10 +56,14 @@ pub fn predecessors(account: &str) -> impl Iterator<Item = String> {
 
 impl DesiredMetadata {
     /// The accounts that all brokers had last for this very object. Only it may get their
-    /// passwords.
+    /// passwords. A tenant may be able to write its status, so it can name no other user's.
     pub fn credentials(&self) -> Option<&UserCredentialsStatus> {
         let credentials = self.status.as_ref()?.credentials.as_ref()?;
-        (Some(&credentials.uid) == self.uid.as_ref()).then_some(credentials)
+        let mut accounts =
+            std::iter::once(&credentials.username).chain(&credentials.previous_username);
+        let are_own = accounts.all(|account| split(account).0 == split(&self.name).0);
+        (Some(&credentials.uid) == self.uid.as_ref() && are_own && !self.has_new_claim)
+            .then_some(credentials)
     }
 
     /// [`Self::credentials`] without the accounts that are revoked. The status records a revocation
@@ -109,6 +113,11 @@ impl DesiredMetadata {
             since: same.map_or(now, |known| &known.since).clone(),
             previous_username: previous.map(str::to_owned),
         }
+    }
+
+    /// Whether it is a user that has never had an account, and cannot get one now.
+    pub(super) fn lacks_account(&self) -> bool {
+        self.lacks_password() && self.problem.is_some() && self.credentials().is_none()
     }
 
     /// Whether it is a user whose password is not known.

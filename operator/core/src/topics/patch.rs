@@ -13,7 +13,7 @@ use crate::plan::scaling::{CLEANUP_POLICY, MESSAGE_TYPE};
 /// Topics without the attribute have this cleanup policy.
 pub(super) const DELETE: &str = "DELETE";
 /// Number of queues of a new topic whose object says nothing about it; the same as in mqadmin.
-const NEW_TOPIC_QUEUES: i32 = 8;
+pub(super) const NEW_TOPIC_QUEUES: i32 = 8;
 
 /// A topic, consumer group or user in a broker.
 #[derive(Clone, Debug, PartialEq)]
@@ -120,7 +120,7 @@ pub(super) struct TopicPatch {
     pub(super) message_type: Option<&'static str>,
     pub(super) order_placement: Option<&'static str>,
     pub(super) cleanup_policy: Option<&'static str>,
-    pub(super) lite_expiration_minutes: Option<i32>,
+    pub(super) lite_expiration_minutes: Option<i64>,
     pub(super) quota: Option<Quota>,
 }
 

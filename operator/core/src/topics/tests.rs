@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use super::*;
 
 fn topic(object: &str, second: u32, spec: Value) -> DesiredMetadata {
-    let mut all = json!({"cluster": "demo"});
+    let mut all = json!({"clusterRef": {"name": "demo"}});
     all.as_object_mut()
         .unwrap()
         .extend(spec.as_object().unwrap().clone());
@@ -255,7 +255,14 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
         broker("broker-2", json!({"orders": row(8)})),
     ];
     brokers[2].leaves = true;
-    pin_ordered_topics(&mut brokers, &[]);
+    let pin = |brokers: &mut [BrokerGroupMetadata], rebalanced: &[String]| {
+        for broker in &mut *brokers {
+            broker.placed.clear();
+            broker.without.clear();
+        }
+        place_ordered_topics(&mut TopicPlacements::new(), &declared, brokers, rebalanced);
+    };
+    pin(&mut brokers, &[]);
     let now = |brokers: &[BrokerGroupMetadata]| {
         let plan = plan(MetadataResourceKind::Topic, &declared, brokers, &names(&[]));
         let changes: Vec<String> = plan
@@ -283,14 +290,14 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
             .starts_with("the topic keyed is on 1 of 2 broker groups; broker-1 stays without it"),
         "{message}"
     );
-    pin_ordered_topics(&mut brokers, &["keyed".to_owned()]);
+    pin(&mut brokers, &["keyed".to_owned()]);
     assert_eq!(now(&brokers)[0], "broker-1 keyed");
     // It also stays on a group that leaves, or that does not answer.
     brokers[0].leaves = true;
-    pin_ordered_topics(&mut brokers, &[]);
+    pin(&mut brokers, &[]);
     assert_eq!(now(&brokers), ["broker-1 orders", "broker-2 orders"]);
     brokers[0].table = Err("it has no master".to_owned());
-    pin_ordered_topics(&mut brokers, &[]);
+    pin(&mut brokers, &[]);
     assert_eq!(now(&brokers), ["broker-1 orders", "broker-2 orders"]);
 }
 
@@ -388,7 +395,7 @@ fn a_status_keeps_its_times_and_has_the_generation() {
 fn consumer_groups_have_the_names_of_the_protocol() {
     let group: RocketConsumerGroup = serde_json::from_value(json!({
         "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketConsumerGroup", "metadata": {"name": "billing"},
-        "spec": {"cluster": "demo", "group": "Billing_1", "enabled": false, "maxRetries": 3},
+        "spec": {"clusterRef": {"name": "demo"}, "group": "Billing_1", "enabled": false, "maxRetries": 3},
     }))
     .unwrap();
     let existing = BrokerMetadataEntry::ConsumerGroup(SubscriptionGroupConfig::new("Billing_1"));
@@ -421,33 +428,62 @@ fn rules_of_the_definitions() {
         };
         checked.map_or_else(|errors| errors.to_string(), |()| String::new())
     };
-    let plain = json!({"cluster": "demo", "topic": "orders"});
+    let plain = json!({"clusterRef": {"name": "demo"}, "topic": "orders"});
     assert_eq!(refused(plain.clone(), None), "");
+    let expiring = |after: &str| json!({"clusterRef": {"name": "demo"}, "topic": "chat", "messageType": "Lite", "liteTopicExpiration": after});
+    for (longest, too_long) in [("30d", "31d"), ("720h", "721h"), ("43200m", "43201m")] {
+        assert_eq!(refused(expiring(longest), None), "");
+        assert!(refused(expiring(too_long), None).contains("at most 30d"));
+    }
     for (spec, old, sentence) in [
-        (json!({"cluster": "demo"}), None, "set spec.topic"),
         (
-            json!({"cluster": "demo", "topic": "%DLQ%x"}),
+            json!({"clusterRef": {"name": "demo"}}),
+            None,
+            "set spec.topic",
+        ),
+        (
+            json!({"clusterRef": {"name": "demo"}, "topic": "%DLQ%x"}),
             None,
             "belong to consumer groups",
         ),
         (
-            json!({"cluster": "demo", "topic": "TBW102"}),
+            json!({"clusterRef": {"name": "demo"}, "topic": "TBW102"}),
             None,
             "brokers use themselves",
         ),
         (
-            json!({"cluster": "other", "topic": "orders"}),
+            json!({"clusterRef": {"name": "other"}, "topic": "orders"}),
             Some(plain),
-            "spec.cluster cannot be changed",
+            "spec.clusterRef cannot be changed",
         ),
         (
-            json!({"cluster": "demo", "cleanupPolicy": "Delete"}),
-            Some(json!({"cluster": "demo", "cleanupPolicy": "Compaction"})),
+            json!({"clusterRef": {"name": "demo"}, "cleanupPolicy": "Delete"}),
+            Some(json!({"clusterRef": {"name": "demo"}, "cleanupPolicy": "Compaction"})),
             "spec.cleanupPolicy cannot be changed",
         ),
     ] {
         let message = refused(spec.clone(), old);
         assert!(message.contains(sentence), "{spec}: {message}");
+    }
+}
+
+/// Otherwise server-side apply refuses the step from `{a: 1}` to `{}`.
+#[test]
+fn objects_that_may_be_empty_are_atomic() {
+    for crd in crate::api::crds() {
+        let schema = json!(crd.spec.versions[0].schema);
+        let fields = &schema["openAPIV3Schema"]["properties"]["spec"]["properties"];
+        let kind = &crd.spec.names.kind;
+        for (name, field) in fields
+            .as_object()
+            .filter(|_| kind != "RocketCluster")
+            .into_iter()
+            .flatten()
+        {
+            if field["type"] == "object" && field["required"].is_null() {
+                assert_eq!(field["x-kubernetes-map-type"], "atomic", "{kind}: {name}");
+            }
+        }
     }
 }
 
@@ -473,7 +509,7 @@ fn credentials_stay_while_the_cluster_is_unavailable_and_count_for_one_uid() {
 fn a_quota_replaces_all_limits_and_without_the_field_they_stay() {
     let user = |spec: &Value| {
         let mut object = json!({"metadata": {"name": "t"}, "spec": spec});
-        object["spec"]["cluster"] = json!("demo");
+        object["spec"]["clusterRef"] = json!({"name": "demo"});
         let object: RocketUser = serde_json::from_value(object).unwrap();
         object.declaration()
     };
@@ -499,4 +535,16 @@ fn a_quota_replaces_all_limits_and_without_the_field_they_stay() {
     }
     // As brokers show it, or each reconcile would send it again.
     assert_eq!(of_user.unwrap().as_user().unwrap().info.quota, None);
+}
+
+#[test]
+fn brokers_get_the_expiration_of_lite_topics_in_minutes() {
+    for (expiration, minutes) in [("0s", "-1"), ("1s", "1"), ("2m", "2"), ("1d", "1440")] {
+        let chat = topic("chat", 0, json!({"liteTopicExpiration": expiration}));
+        let row = chat.patch.apply("chat", None, None);
+        assert_eq!(
+            row.attributes().unwrap()[protocol::lite::EXPIRATION],
+            minutes
+        );
+    }
 }

@@ -36,6 +36,8 @@ const CLUSTER: FieldGenerators = &[
         {"type": "NodePort", "firstPort": 31000, "host": "mq.example.org", "grpcBootstrapPort": 30999, "externalTrafficPolicy": "Local"},
         {"type": "LoadBalancer", "annotations": {"a": "b"}, "loadBalancerClass": "example.org/lb",
             "loadBalancerSourceRanges": ["203.0.113.0/24"], "ipFamilyPolicy": "PreferDualStack"}]"#),
+    ("tenants", r#"[null, [{"namespace": "billing", "prefix": "billing-", "quota": {"topics": 1, "queues": 1, "consumerGroups": 1, "users": 1,
+        "perUser": {"messagesInPerSecond": 1, "bytesInPerSecond": 1, "messagesOutPerSecond": 1, "bytesOutPerSecond": 1, "connections": 1, "waitingPolls": 1}}}]]"#),
     ("networkPolicy", "[null, {}]"),
     ("networkPolicy.clients", r#"[null, [{"podSelector": {}}]]"#),
     ("networkPolicy.consoleClients", r#"[null, [{"podSelector": {}}]]"#),
@@ -100,18 +102,19 @@ const POD: FieldGenerators = &[
     ("volumeMounts", r#"[null, [{"name": "a", "mountPath": "/a", "subPath": "a", "readOnly": true}]]"#),
 ];
 
+const CLUSTER_REFS: &str = r#"[{"name": "demo"}, {"name": "demo", "namespace": "shop"}]"#;
 const QUOTAS: &str = r#"[null, {}, {"messagesInPerSecond": 1, "bytesInPerSecond": 1, "messagesOutPerSecond": 1,
     "bytesOutPerSecond": 1, "connections": 1, "waitingPolls": 1}]"#;
 
 #[rustfmt::skip]
 const TOPIC: FieldGenerators = &[
-    ("cluster", r#"["demo"]"#),
+    ("clusterRef", CLUSTER_REFS),
     ("topic", r#"[null, "NAME"]"#),
     ("queues", "[1, 4]"),
     ("permission", r#"["ReadWrite", "ReadOnly"]"#),
     ("orderPlacement", r#"["Cluster", "Broker"]"#),
     ("messageType", r#"["Normal", "FIFO", "Lite"]"#),
-    ("liteTopicExpirationMinutes", "[null, 60]"),
+    ("liteTopicExpiration", r#"[null, "1h", "0s"]"#),
     ("cleanupPolicy", r#"["Delete", "Compaction"]"#),
     ("quota", QUOTAS),
     ("whenDeleted", r#"["Retain", "Delete"]"#),
@@ -119,7 +122,7 @@ const TOPIC: FieldGenerators = &[
 
 #[rustfmt::skip]
 const CONSUMER_GROUP: FieldGenerators = &[
-    ("cluster", r#"["demo"]"#),
+    ("clusterRef", CLUSTER_REFS),
     ("group", r#"[null, "NAME"]"#),
     ("enabled", "[true, false]"),
     ("broadcasting", "[true, false]"),
@@ -133,7 +136,7 @@ const CONSUMER_GROUP: FieldGenerators = &[
 
 #[rustfmt::skip]
 const USER: FieldGenerators = &[
-    ("cluster", r#"["demo"]"#),
+    ("clusterRef", CLUSTER_REFS),
     ("user", r#"[null, "NAME"]"#),
     ("publish", r#"[null, ["orders"]]"#),
     ("consume", r#"[null, ["audit*"]]"#),
@@ -141,12 +144,16 @@ const USER: FieldGenerators = &[
     ("permissions", r#"[null, [{"resource": "*", "actions": ["Get"], "decision": "Deny", "sourceIps": ["10.0.0.0/8"]}]]"#),
     ("superUser", "[true, false]"),
     ("quota", QUOTAS),
-    ("secretName", r#"[null, "NAME-login"]"#),
+    ("bindingSecretRef", r#"[null, {"name": "NAME-login"}]"#),
+    ("passwordSecretRef", r#"[null, {"name": "NAME-password", "key": "mq"}]"#),
     ("passwordRenewal", r#"[null, {"generation": 2, "overlap": "60s"}]"#),
     ("clientCertificate", "[true, false]"),
 ];
 
-const BACKUP: FieldGenerators = &[("cluster", r#"["demo"]"#), ("keep", r#"[null, "5m"]"#)];
+const BACKUP: FieldGenerators = &[
+    ("clusterRef", r#"[{"name": "demo"}]"#),
+    ("keep", r#"[null, "5m"]"#),
+];
 
 /// Ends of the paths that the API server lets users set only in a new object.
 const IMMUTABLE: [&str; 5] = [

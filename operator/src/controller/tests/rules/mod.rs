@@ -14,6 +14,7 @@ mod events;
 mod generators;
 mod oracle;
 mod remedies;
+mod topic_scenarios;
 
 use std::ops::Range;
 
