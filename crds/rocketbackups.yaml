@@ -22,9 +22,9 @@ spec:
     - jsonPath: .status.completedAt
       name: Completed
       type: date
-    - jsonPath: .status.size
-      name: Size
-      type: string
+    - jsonPath: .status.sizeBytes
+      name: Bytes
+      type: integer
     - jsonPath: .status.expiresAt
       name: Expires
       priority: 1
@@ -67,7 +67,7 @@ spec:
             description: The status of a backup, written by the operator.
             properties:
               brokerGroups:
-                description: One row for each broker group.
+                description: One row for each broker group that is saved.
                 items:
                   description: The backup of a broker group.
                   properties:
@@ -77,8 +77,8 @@ spec:
                     pod:
                       description: The pod that made it.
                       type: string
-                    size:
-                      description: Bytes.
+                    sizeBytes:
+                      description: Its size.
                       format: int64
                       type: integer
                     time:
@@ -88,10 +88,15 @@ spec:
                   required:
                   - name
                   - pod
-                  - size
+                  - sizeBytes
                   - time
                   type: object
+                  x-kubernetes-map-type: atomic
+                maxItems: 999
                 type: array
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
               completedAt:
                 description: When it was complete.
                 format: date-time
@@ -99,8 +104,8 @@ spec:
               conditions:
                 default: []
                 description: |-
-                  The condition Ready, which is true when the backup is complete. Otherwise it says what is
-                  missing.
+                  Conditions: Ready, which is true when the backup is complete and otherwise says what is
+                  missing; and until then, Reconciling.
                 items:
                   properties:
                     lastTransitionTime:
@@ -124,6 +129,7 @@ spec:
                   - status
                   - type
                   type: object
+                maxItems: 16
                 type: array
                 x-kubernetes-list-map-keys:
                 - type
@@ -145,9 +151,10 @@ spec:
                 - Completed
                 - Pending
                 type: string
-              size:
+              sizeBytes:
                 description: The sum of all broker groups. Other backups share most of it.
-                type: string
+                format: int64
+                type: integer
             type: object
         required:
         - spec

@@ -24,10 +24,10 @@ spec:
     - jsonPath: .status.conditions[?(@.type=="Ready")].status
       name: Ready
       type: string
-    - description: broker groups that have the user as requested / all
-      jsonPath: .status.brokerGroups
+    - description: broker groups that have the user as requested
+      jsonPath: .status.readyBrokerGroups
       name: Groups
-      type: string
+      type: integer
     - jsonPath: .status.conditions[?(@.type=="Ready")].message
       name: Status
       priority: 1
@@ -240,9 +240,6 @@ spec:
                 required:
                 - name
                 type: object
-              brokerGroups:
-                description: "`2/2`: broker groups that have it as requested, of all."
-                type: string
               conditions:
                 default: []
                 description: "Conditions: Ready; and while they are true, Reconciling and Stalled."
@@ -269,6 +266,7 @@ spec:
                   - status
                   - type
                   type: object
+                maxItems: 16
                 type: array
                 x-kubernetes-list-map-keys:
                 - type
@@ -302,6 +300,14 @@ spec:
                   The generation of the spec to which this status belongs; -1 until the operator has looked at
                   it.
                 format: int64
+                type: integer
+              readyBrokerGroups:
+                description: The number of broker groups that have it as requested.
+                format: int32
+                type: integer
+              totalBrokerGroups:
+                description: The number of broker groups, without one that is being removed.
+                format: int32
                 type: integer
               whenDeleted:
                 description: |-

@@ -70,6 +70,8 @@ pub(crate) struct FakeKubeState {
     behind: BTreeMap<String, u32>,
     /// Additional lag that a slave reports, in bytes.
     pub(crate) lag: BTreeMap<String, i64>,
+    /// Bytes that producers have added to every log.
+    pub(crate) appended: i64,
     /// Pods that have been ready and are still wanted.
     known: BTreeSet<String>,
     /// The highest number of pods of one broker group that were restarting at the same time.
@@ -664,7 +666,7 @@ impl FakeKubeState {
         }
         match file.get("brokerRole").map(String::as_str) {
             Some("SLAVE") => ReplicationStatus::Slave {
-                end: LOG_END - lag_of(pod),
+                end: LOG_END + self.appended - lag_of(pod),
             },
             Some(_) => {
                 let slaves = self.objects.iter().filter(|((plural, _, name), object)| {
@@ -674,7 +676,7 @@ impl FakeKubeState {
                         && is_ready(object)
                 });
                 ReplicationStatus::Master {
-                    end: LOG_END,
+                    end: LOG_END + self.appended,
                     slaves: slaves
                         .map(|(_, object)| ObservedSlave {
                             ip: object["status"]["podIP"].as_str().unwrap().to_owned(),

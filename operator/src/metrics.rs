@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use operator_core::status::{
-    DEGRADED, PROGRESSING, READY, SURVIVES_NODE_LOSS, SURVIVES_ZONE_LOSS, UPDATE_PENDING,
+    AVAILABLE, DEGRADED, PROGRESSING, READY, SURVIVES_NODE_LOSS, SURVIVES_ZONE_LOSS, UPDATE_PENDING,
 };
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
@@ -30,8 +30,9 @@ struct ConditionMetricLabels {
 }
 
 /// The conditions that are reported. The others repeat them for other tools.
-const CONDITIONS: [&str; 6] = [
+const CONDITIONS: [&str; 7] = [
     READY,
+    AVAILABLE,
     PROGRESSING,
     DEGRADED,
     UPDATE_PENDING,
@@ -152,9 +153,15 @@ impl OperatorMetrics {
     /// Reports the conditions of a cluster.
     pub fn set_conditions(&self, namespace: &str, name: &str, conditions: &[Condition]) {
         for (labels, condition) in condition_labels(namespace, name) {
-            let is_true = |c: &Condition| c.type_ == condition && c.status == "True";
-            let value = i64::from(conditions.iter().any(is_true));
-            self.conditions.get_or_create(&labels).set(value);
+            let found = conditions.iter().find(|c| c.type_ == condition);
+            match found.map(|c| c.status.as_str()) {
+                // 0 would report an outage that nobody has seen.
+                Some("Unknown") if condition == AVAILABLE => drop(self.conditions.remove(&labels)),
+                status => {
+                    let value = i64::from(status == Some("True"));
+                    self.conditions.get_or_create(&labels).set(value);
+                }
+            }
         }
     }
 

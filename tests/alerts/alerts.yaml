@@ -296,6 +296,11 @@ tests:
   - {series: 'rocketcluster_operator_reconcile_failures_total{reason="Kubernetes"}', values: '0+1x40'}
   - {series: 'rocketcluster_operator_cluster_condition{cluster_namespace="shop", cluster="demo", condition="Ready"}', values: '0x40'}
   - {series: 'rocketcluster_operator_cluster_condition{cluster_namespace="shop", cluster="demo", condition="Degraded"}', values: '1x40'}
+  - {series: 'rocketcluster_operator_cluster_condition{cluster_namespace="shop", cluster="demo", condition="Available"}', values: '0x40'}
+  - {series: 'rocketcluster_operator_cluster_condition{cluster_namespace="shop", cluster="rolling", condition="Ready"}', values: '0x40'}
+  - {series: 'rocketcluster_operator_cluster_condition{cluster_namespace="shop", cluster="rolling", condition="Available"}', values: '1x40'}
+  - {series: 'rocketcluster_operator_cluster_condition{cluster_namespace="shop", cluster="hibernated", condition="Ready"}', values: '1x40'}
+  - {series: 'rocketcluster_operator_cluster_condition{cluster_namespace="shop", cluster="hibernated", condition="Available"}', values: '0x40'}
   - {series: 'rocketcluster_operator_cluster_condition{cluster_namespace="shop", cluster="good", condition="Ready"}', values: '1x40'}
   - {series: 'rocketcluster_operator_cluster_condition{cluster_namespace="shop", cluster="good", condition="Degraded"}', values: '0x40'}
   alert_rule_test:
@@ -309,13 +314,13 @@ tests:
         description: Some clusters are not kept as requested.
         runbook: docs/monitoring.md#rocketclusteroperatorfails
   - eval_time: 11m
-    alertname: RocketClusterNotReady
+    alertname: RocketClusterUnavailable
     exp_alerts:
-    - exp_labels: {severity: critical, cluster_namespace: shop, cluster: demo, condition: Ready}
+    - exp_labels: {severity: critical, cluster_namespace: shop, cluster: demo, condition: Available}
       exp_annotations:
-        summary: The RocketCluster shop/demo is not ready
-        description: It does not serve all of its topics.
-        runbook: docs/monitoring.md#rocketclusternotready
+        summary: The RocketCluster shop/demo is not available
+        description: Clients cannot send messages.
+        runbook: docs/monitoring.md#rocketclusterunavailable
   - eval_time: 11m
     alertname: RocketClusterDegraded
     exp_alerts:

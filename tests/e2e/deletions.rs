@@ -112,6 +112,13 @@ pub(crate) async fn a_scale_in_outlives_its_cluster(space: TestNamespace) -> Res
     .await?;
     space.apply(&manifest(1)).await?;
     wait_for_drain().await?;
-    space.wait_ready("demo").await?;
+    // The cluster is not ready before the scale-in has ended.
+    wait_until("all brokers to be ready", async || {
+        let status = space.wait_condition("demo", "Available").await?.status;
+        let ready = status.and_then(|status| status.ready_brokers);
+        ensure!(ready == Some(2), "{ready:?}");
+        Ok(())
+    })
+    .await?;
     clients.consume(NAMESRV, TOPIC, COUNT).await.map(drop)
 }

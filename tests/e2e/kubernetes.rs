@@ -413,19 +413,31 @@ impl TestNamespace {
             .await?)
     }
 
-    /// Waits until the operator has processed the last change and reports Ready, with every pod
-    /// healthy. Ready alone does not say that, because it stays true during a rolling restart.
+    /// Waits until the cluster is as its newest spec says.
     pub(crate) async fn wait_ready(&self, name: &str) -> Result<RocketCluster> {
-        wait_until(&format!("RocketCluster {name} to be Ready"), async || {
+        self.wait_condition(name, "Ready").await
+    }
+
+    /// Waits until a condition is true for the newest generation.
+    pub(crate) async fn wait_condition(&self, name: &str, type_: &str) -> Result<RocketCluster> {
+        wait_until(&format!("RocketCluster {name} to be {type_}"), async || {
             let cluster = self.get::<RocketCluster>(name).await?;
-            condition(&cluster, "Ready", "True")?;
-            let mut conditions = cluster.status.iter().flat_map(|s| &s.conditions);
-            if let Some(rolling) = conditions.find(|c| c.reason == "Rolling") {
-                bail!("{}: {}", rolling.type_, rolling.message);
-            }
+            condition(&cluster, type_, "True")?;
             Ok(cluster)
         })
         .await
+    }
+
+    /// Runs `kubectl wait` for a condition of a RocketCluster, such as `Available=false`.
+    pub(crate) async fn kubectl_wait(&self, name: &str, condition: &str) -> Result<()> {
+        let (object, condition) = (
+            format!("rocketcluster/{name}"),
+            format!("--for=condition={condition}"),
+        );
+        let timeout = format!("--timeout={}s", crate::SCENARIO_TIMEOUT.as_secs());
+        self.kubectl(&["wait", &object, &condition, &timeout])
+            .await
+            .map(drop)
     }
 
     /// The pods of a component (`broker`, `namesrv`), by name.

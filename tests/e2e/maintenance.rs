@@ -220,12 +220,10 @@ pub(crate) async fn a_broker_is_fenced_and_a_cluster_hibernates(
     space
         .patch("demo", &json!({"spec": {"hibernated": true}}))
         .await?;
-    wait_until("no pod to run", async || {
-        let left = space.list::<Pod>("rocketcluster.io/cluster=demo").await?;
-        ensure!(left.is_empty(), "{} pods are left", left.len());
-        condition(&space.get("demo").await?, "Progressing", "False").map(drop)
-    })
-    .await?;
+    space.kubectl_wait("demo", "Available=false").await?;
+    space.kubectl_wait("demo", "Ready").await?;
+    let left = space.list::<Pod>("rocketcluster.io/cluster=demo").await?;
+    ensure!(left.is_empty(), "{} pods are left", left.len());
     space
         .patch("demo", &json!({"spec": {"hibernated": false}}))
         .await?;

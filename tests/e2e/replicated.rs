@@ -53,9 +53,33 @@ fn with_role(cluster: &RocketCluster, role: BrokerStatusRole) -> BTreeSet<String
 }
 
 /// The election term of a dledger group; 0 in other modes.
-fn election_term(cluster: &RocketCluster) -> u64 {
-    let terms = cluster.status.as_ref().and_then(|s| s.terms.as_deref());
-    terms.and_then(|terms| terms.parse().ok()).unwrap_or(0)
+fn election_term(cluster: &RocketCluster) -> i64 {
+    term_of(cluster).unwrap_or(0)
+}
+
+/// Whether exactly so many brokers are requested, and all are ready.
+fn has_ready_brokers(cluster: &RocketCluster, count: usize) -> bool {
+    let count = i32::try_from(count).ok();
+    (cluster.status.as_ref())
+        .is_some_and(|s| s.desired_brokers == count && s.ready_brokers == count)
+}
+
+/// Checks that nothing was written to a cluster between two reads. On a busy machine a pod may miss
+/// a probe or a leader may change, which the status has to tell.
+fn check_not_written(before: &RocketCluster, after: &RocketCluster) -> Result<()> {
+    let health = |cluster: &RocketCluster| {
+        let conditions = cluster.status.iter().flat_map(|s| &s.conditions);
+        let ready = conditions.filter(|c| c.type_ == "Ready");
+        let since = Vec::from_iter(ready.map(|c| c.last_transition_time.clone()));
+        (since, election_term(cluster))
+    };
+    ensure!(
+        before.resource_version() == after.resource_version() || health(before) != health(after),
+        "written under load: {:?} became {:?}",
+        before.status,
+        after.status
+    );
+    Ok(())
 }
 
 /// Brokers that do not have the current settings yet.
@@ -97,12 +121,7 @@ async fn serve_and_roll(
     space.apply(&cluster("demo", mode, json!({}))).await?;
     let clients = space.clients(None).await?;
     let ready = space.wait_ready("demo").await?;
-    let told = ready
-        .status
-        .as_ref()
-        .and_then(|s| s.ready_brokers.clone())
-        .unwrap_or_default();
-    ensure!(told == format!("{brokers}/{brokers}"), "{told}");
+    ensure!(has_ready_brokers(&ready, brokers), "{:?}", ready.status);
     ensure!(
         with_role(&ready, BrokerStatusRole::Master).len() == masters
             && roles(&ready).len() == brokers,
@@ -110,15 +129,20 @@ async fn serve_and_roll(
         roles(&ready)
     );
     clients.exchange_java(JAVA[0], NAMESRV, "shared").await?;
-    clients
-        .exchange_go("http://demo-namesrv:9876", "shared", 100)
-        .await?;
 
+    let idle = space.wait_ready("demo").await?;
     let flow = clients
         .start_traffic(JAVA[1], NAMESRV, "rolling", RATE)
         .await?;
+    // This makes the operator look at the brokers while the next client runs.
+    let look = ["annotate", "pod", "demo-broker-0-0", "example.org/look=now"];
+    space.kubectl(&look).await?;
+    clients
+        .exchange_go("http://demo-namesrv:9876", "shared", 100)
+        .await?;
     let before = space.pods("demo", "broker").await?;
     let begun = space.wait_ready("demo").await?;
+    check_not_written(&idle, &begun)?;
     let led = with_role(&begun, BrokerStatusRole::Master);
     let tag = format!("{}-next", space.world.tag);
     space
@@ -343,16 +367,10 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespa
                 .patch("demo", &json!({"spec": {"mode": mode, "broker": broker}}))
                 .await?;
             let what = format!("{mode} with {copies} in a group");
-            // The cluster is Ready all the time, so this waits until it has exactly the requested
-            // pods.
             wait_until(&what, async || {
                 let now = space.get::<RocketCluster>("demo").await?;
                 condition(&now, "Ready", "True")?;
-                let told = now.status.as_ref().and_then(|s| s.ready_brokers.clone());
-                ensure!(
-                    told == Some(format!("{brokers}/{brokers}")),
-                    "brokers: {told:?}"
-                );
+                ensure!(has_ready_brokers(&now, brokers), "{:?}", now.status);
                 let modes = outdated(&now);
                 ensure!(modes.is_empty(), "not as asked: {modes:?}");
                 let masters = with_role(&now, BrokerStatusRole::Master);
@@ -580,14 +598,14 @@ fn term_of(cluster: &RocketCluster) -> Result<i64> {
 
 /// Waits until the group has this many members, all caught up and with current settings.
 async fn wait_for_full_group(space: &TestNamespace, members: usize) -> Result<RocketCluster> {
-    let all = format!("{members}/{members}");
+    let all = i32::try_from(members).ok();
     wait_until(&format!("a group of {members}"), async || {
         let now = space.get::<RocketCluster>("demo").await?;
         condition(&now, "Ready", "True")?;
         condition(&now, "Progressing", "False")?;
         let status = now.status.as_ref().context("no status")?;
         ensure!(
-            status.ready_brokers.as_ref() == Some(&all) && status.in_sync.as_ref() == Some(&all),
+            has_ready_brokers(&now, members) && status.in_sync_brokers == all,
             "{status:?}"
         );
         leader_of(&now)?;
@@ -662,48 +680,27 @@ pub(crate) async fn an_elected_group_changes_its_members(space: TestNamespace) -
     Ok(())
 }
 
-/// Checks the parts of a dledger group's status that docs/modes.md describes.
+/// Checks the parts of a dledger group's status that docs/status.md describes.
 async fn check_leader_status(space: &TestNamespace) -> Result<()> {
     let group = wait_for_full_group(space, 3).await?;
-    let (leader, term) = (leader_of(&group)?, term_of(&group)?);
+    let leader = leader_of(&group)?;
     let status = group.status.context("no status")?;
     let told = status.broker_groups.first().context("no group is told")?;
     ensure!(
-        told.master.as_ref() == Some(&leader)
-            && told.commit_index.is_some()
-            && told.applied_index.is_some()
-            && told.commit_offset.is_some(),
+        told.master.as_ref() == Some(&leader) && told.term.is_some() && told.ready_replicas == 3,
         "{told:?}"
     );
-    ensure!(
-        status.brokers.len() == 3 && status.brokers.iter().all(|b| b.lag_bytes.is_some()),
-        "{:?}",
-        status.brokers
-    );
-    let wide = space
-        .kubectl(&["get", "rocket", "demo", "-o", "wide"])
-        .await?;
-    let row: Vec<&str> = wide
-        .lines()
-        .nth(1)
-        .unwrap_or_default()
-        .split_whitespace()
-        .collect();
-    let expected = [leader.as_str(), &term.to_string(), "3/3"];
-    ensure!(
-        row.windows(expected.len()).any(|cells| cells == expected),
-        "{expected:?} should be in {wide}"
-    );
-    let columns = "custom-columns=POD:.status.brokers[*].pod,LAG:.status.brokers[*].lagBytes,COMMIT:.status.brokerGroups[*].commitIndex,APPLIED:.status.brokerGroups[*].appliedIndex";
-    let members = space
-        .kubectl(&["get", "rocket", "demo", "--no-headers", "-o", columns])
-        .await?;
-    let cells: Vec<&str> = members.split_whitespace().collect();
-    ensure!(
-        cells.len() == 4 && cells[0].split(',').count() == 3 && !members.contains("<none>"),
-        "{members}"
-    );
-    Ok(())
+    wait_until("the wide row of the cluster", async || {
+        let wide = ["get", "rocket", "demo", "--no-headers", "-o", "wide"];
+        let row = space.kubectl(&wide).await?;
+        let cells = Vec::from_iter(row.split_whitespace()).join(" ");
+        ensure!(
+            cells.starts_with("demo dledger True True AllRegistered 3 3 3 3 "),
+            "{row}"
+        );
+        Ok(())
+    })
+    .await
 }
 
 /// Evicts a pod once. `kubectl drain` and the client library would repeat a refused eviction.

@@ -127,10 +127,17 @@ pub(crate) async fn a_bad_change_undoes_itself(space: TestNamespace) -> Result<(
         .await?;
     let why = wait_degraded(&space, "return to their last good settings").await?;
     ensure!(why.contains("messageDelayLevel"), "{why}");
-    space.wait_ready("demo").await?;
+    wait_until("the broker to serve with its old settings", async || {
+        let cluster = space.get("demo").await?;
+        condition(&cluster, "Progressing", "False")?;
+        condition(&cluster, "Available", "True")?;
+        condition(&cluster, "Stalled", "True")?;
+        condition(&cluster, "Ready", "False")
+    })
+    .await?;
     let status = rocket(&space, &["status"]).await?;
     ensure!(
-        status.contains(": ready:") && status.contains("SurvivesNodeLoss is False"),
+        status.contains("Available is True") && status.contains("SurvivesNodeLoss is False"),
         "{status}"
     );
     ensure!(

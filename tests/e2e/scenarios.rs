@@ -15,7 +15,6 @@ use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams};
 use operator_core::api::RocketCluster;
 use serde_json::{Value, json};
 
-use crate::SCENARIO_TIMEOUT;
 use crate::access::{clients_outside_and_inside_at_once, volumes_grow_under_load};
 use crate::backup::{
     a_new_cluster_begins_with_the_backup_of_another,
@@ -363,10 +362,8 @@ async fn single_master_serves_stock_clients(space: TestNamespace) -> Result<()> 
         .kubectl(&["apply", "-f", "examples/single-master.yaml"])
         .await?;
     let clients = space.clients(None).await?;
-    let wait = format!("--timeout={}s", SCENARIO_TIMEOUT.as_secs());
-    space
-        .kubectl(&["wait", "--for=condition=Ready", "rocketcluster/demo", &wait])
-        .await?;
+    space.kubectl_wait("demo", "Available").await?;
+    space.kubectl_wait("demo", "Ready").await?;
     wait_until("the row of the cluster", async || {
         let table = space.kubectl(&["get", "rocket"]).await?;
         let row: Vec<&str> = table
@@ -376,7 +373,8 @@ async fn single_master_serves_stock_clients(space: TestNamespace) -> Result<()> 
             .split_whitespace()
             .collect();
         ensure!(
-            row.len() == 5 && row[..4] == ["demo", "single-master", "1/1", "1/1"],
+            row.len() == 8
+                && row[..7].join(" ") == "demo single-master True True AllRegistered 1 1",
             "{table}"
         );
         Ok(())
@@ -437,8 +435,8 @@ async fn multi_master_serves_stock_clients(space: TestNamespace) -> Result<()> {
     let cluster = space.wait_ready("demo").await?;
     let status = cluster.status.context("no status")?;
     ensure!(
-        status.ready_brokers.as_deref() == Some("2/2")
-            && status.ready_name_servers.as_deref() == Some("2/2"),
+        status.ready_brokers == Some(2)
+            && status.name_servers.as_ref().is_some_and(|s| s.ready == 2),
         "{status:?}"
     );
     let names: Vec<&str> = status.brokers.iter().map(|b| b.name.as_str()).collect();
@@ -522,11 +520,11 @@ async fn name_servers_scale_without_a_broker_restart(space: TestNamespace) -> Re
             )
             .await?;
         let cluster = space.wait_ready("demo").await?;
-        let told = cluster.status.and_then(|s| s.ready_name_servers);
-        ensure!(
-            told.as_deref() == Some(&format!("{replicas}/{replicas}")),
-            "{told:?}"
-        );
+        let told = cluster
+            .status
+            .and_then(|s| s.name_servers)
+            .context("no name servers")?;
+        ensure!(usize::try_from(told.ready)? == replicas, "{told:?}");
         wait_until("the surplus name servers to go", async || {
             let pods = space.pods("demo", "namesrv").await?;
             ensure!(pods.len() == replicas, "{:?}", pods.keys());
@@ -633,8 +631,8 @@ async fn drift_is_put_back(space: TestNamespace) -> Result<()> {
     Ok(())
 }
 
-/// A planned restart is no reason for a warning. The operator also writes one when a cluster stops
-/// being Ready.
+/// A planned restart is no reason for a warning. The operator also writes one when a cluster loses
+/// a server at another time.
 pub(crate) async fn no_warnings(space: &TestNamespace) -> Result<()> {
     let about = ListParams::default().fields("involvedObject.kind=RocketCluster,type=Warning");
     let warnings = space.api::<Event>().list(&about).await?.items;
@@ -709,18 +707,21 @@ async fn a_changed_key_rolls_the_brokers_one_by_one(space: TestNamespace) -> Res
             &json!({"spec": {"broker": {"config": {"flushDiskType": "SYNC_FLUSH"}}}}),
         )
         .await?;
-    replace_all(&space, "broker", &brokers).await?;
-    space.wait_ready("demo").await?;
-    wait_until("the new settings in the status", async || {
-        let new_hashes = hashes(&space.get("demo").await?);
-        ensure!(
-            new_hashes.iter().all(Option::is_some)
-                && new_hashes.iter().zip(&old_hashes).all(|(n, o)| n != o),
-            "{old_hashes:?} became {new_hashes:?}"
-        );
+    let script = async {
+        space.kubectl_wait("demo", "Ready").await?;
+        for (name, pod) in space.pods("demo", "broker").await? {
+            let is_new = brokers.get(&name).is_some_and(|old| old.uid() != pod.uid());
+            ensure!(is_new, "the cluster was Ready before {name} had restarted");
+        }
         Ok(())
-    })
-    .await?;
+    };
+    tokio::try_join!(replace_all(&space, "broker", &brokers), script)?;
+    let new_hashes = hashes(&space.wait_ready("demo").await?);
+    ensure!(
+        new_hashes.iter().all(Option::is_some)
+            && new_hashes.iter().zip(&old_hashes).all(|(n, o)| n != o),
+        "{old_hashes:?} became {new_hashes:?}"
+    );
     ensure!(
         pod_incarnations(&space.pods("demo", "namesrv").await?) == name_servers,
         "name servers were touched"

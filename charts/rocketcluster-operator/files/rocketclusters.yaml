@@ -18,33 +18,40 @@ spec:
     - jsonPath: .spec.mode
       name: Mode
       type: string
-    - description: registered brokers / requested brokers
-      jsonPath: .status.readyBrokers
+    - description: clients can send and consume
+      jsonPath: .status.conditions[?(@.type=="Available")].status
+      name: Available
+      type: string
+    - description: the cluster is as its spec says
+      jsonPath: .status.conditions[?(@.type=="Ready")].status
       name: Ready
-      type: string
-    - description: ready name servers / requested name servers
-      jsonPath: .status.readyNameServers
-      name: NameServers
-      type: string
-    - description: pods that accept sends
-      jsonPath: .status.masters
-      name: Masters
-      priority: 1
-      type: string
-    - description: election terms of the leaders in dledger, epochs with failover
-      jsonPath: .status.terms
-      name: Terms
-      priority: 1
-      type: string
-    - description: brokers that have everything their master has
-      jsonPath: .status.inSync
-      name: InSync
-      priority: 1
       type: string
     - jsonPath: .status.conditions[?(@.type=="Ready")].reason
       name: Status
-      priority: 1
       type: string
+    - description: brokers that are ready and registered
+      jsonPath: .status.readyBrokers
+      name: Brokers
+      type: integer
+    - description: brokers that should run
+      jsonPath: .status.desiredBrokers
+      name: Desired
+      type: integer
+    - description: brokers that have the requested settings
+      jsonPath: .status.upToDateBrokers
+      name: Up-to-date
+      priority: 1
+      type: integer
+    - description: brokers that have everything their master has
+      jsonPath: .status.inSyncBrokers
+      name: In-sync
+      priority: 1
+      type: integer
+    - description: name servers that are ready
+      jsonPath: .status.nameServers.ready
+      name: NameServers
+      priority: 1
+      type: integer
     - description: name-server address for clients
       jsonPath: .status.nameServers.address
       name: Address
@@ -7934,39 +7941,31 @@ spec:
               observedGeneration: -1
             description: The status of a RocketCluster, written by the operator.
             properties:
+              appliedSpecHash:
+                description: >-
+                  A fingerprint of the spec, without spec.paused, that was last carried out
+                  completely.
+                type: string
               brokerGroups:
-                description: One row for each group, if groups have more than one broker.
+                description: One row for each broker group, in the order of their numbers. None is left out.
                 items:
-                  description: >-
-                    A group with more than one broker. On a busy cluster the numbers can be some
-                    seconds old.
+                  description: One broker group.
                   properties:
-                    appliedIndex:
-                      description: The last entry that the master has applied (dledger).
-                      format: int64
-                      type: integer
-                    commitIndex:
-                      description: The last log entry that a majority has (dledger).
-                      format: int64
-                      type: integer
-                    commitOffset:
-                      description: The end, in bytes, of the part of the log that consumers can read.
-                      format: int64
-                      type: integer
                     epoch:
                       description: The number of the last election (failover).
                       format: int64
                       type: integer
-                    inSync:
-                      description: "`3/3`: brokers that have everything the master has, of those requested."
-                      type: string
                     inSyncSet:
-                      description: The pods that may become master without a loss, including the master (failover).
+                      description: |-
+                        The pods that may become master without a loss, including the master (failover). Only for
+                        groups that have rows in status.brokers.
                       items:
                         type: string
+                      maxItems: 9
                       type: array
+                      x-kubernetes-list-type: set
                     lastElection:
-                      description: The last election (failover).
+                      description: The last election (failover). Only for groups that have rows in status.brokers.
                       properties:
                         elected:
                           description: The pod that was elected.
@@ -7989,26 +7988,45 @@ spec:
                       - time
                       type: object
                     master:
-                      description: The pod that accepts sends.
+                      description: The pod that has the role of the master.
+                      type: string
+                    masterAddress:
+                      description: The address of the master, while it is ready.
                       type: string
                     name:
                       description: Broker name.
                       type: string
+                    readyReplicas:
+                      default: 0
+                      description: The number of its brokers that are ready, registered and in sync.
+                      format: int32
+                      type: integer
+                    replicas:
+                      default: 0
+                      description: The number of its brokers that should run.
+                      format: int32
+                      type: integer
                     term:
                       description: The master's election term (dledger).
                       format: int64
                       type: integer
                   required:
-                  - inSync
                   - name
                   type: object
+                  x-kubernetes-map-type: atomic
+                maxItems: 999
                 type: array
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
               brokerVolumeSize:
                 description: The size of the largest volume of the brokers; the spec cannot ask for less.
                 maxLength: 24
                 type: string
               brokers:
-                description: One row for each broker.
+                description: |-
+                  One row for each broker. If desiredBrokers is above 200, whole groups are left out: first
+                  those whose brokers are all ready and up to date.
                 items:
                   description: One broker.
                   properties:
@@ -8028,12 +8046,6 @@ spec:
                     inSync:
                       description: Whether the broker follows its master and has caught up.
                       type: boolean
-                    lagBytes:
-                      description: |-
-                        How many bytes the broker is behind its master. On a busy cluster the number can be some
-                        seconds old.
-                      format: int64
-                      type: integer
                     name:
                       description: Broker name; all brokers of a group have the same.
                       type: string
@@ -8074,12 +8086,17 @@ spec:
                   - registered
                   - upToDate
                   type: object
+                  x-kubernetes-map-type: atomic
+                maxItems: 200
                 type: array
+                x-kubernetes-list-map-keys:
+                - pod
+                x-kubernetes-list-type: map
               conditions:
                 default: []
                 description: |-
-                  Conditions: Ready, Progressing, Degraded, UpdatePending, SurvivesNodeLoss, SurvivesZoneLoss;
-                  and while they are true, Reconciling, Stalled and SecurityWarning.
+                  Conditions: Ready, Available, Progressing, Degraded, UpdatePending, SurvivesNodeLoss,
+                  SurvivesZoneLoss; and while they are true, Reconciling, Stalled and SecurityWarning.
                 items:
                   properties:
                     lastTransitionTime:
@@ -8103,6 +8120,7 @@ spec:
                   - status
                   - type
                   type: object
+                maxItems: 16
                 type: array
                 x-kubernetes-list-map-keys:
                 - type
@@ -8123,6 +8141,10 @@ spec:
                 - address
                 - ready
                 type: object
+              desiredBrokers:
+                description: The number of brokers that should run.
+                format: int32
+                type: integer
               groups:
                 description: The number of broker groups.
                 format: int32
@@ -8141,14 +8163,16 @@ spec:
                 required:
                 - address
                 type: object
-              inSync:
-                description: "`4/4`: brokers that have everything their master has, of all brokers in groups with copies."
-                type: string
-              masters:
-                description: The pods that accept sends; only the first few.
-                type: string
+              inSyncBrokers:
+                description: |-
+                  The number of brokers that have everything their master has, masters included. Only for
+                  groups with more than one broker.
+                format: int32
+                type: integer
               migration:
-                description: One row for each broker group, while the spec has broker.migration.
+                description: |-
+                  One row for each broker group, while the spec has broker.migration. Of more than 100 groups,
+                  those that have taken over are left out first.
                 items:
                   description: How far one broker group has moved.
                   properties:
@@ -8171,7 +8195,11 @@ spec:
                   - name
                   - step
                   type: object
+                maxItems: 100
                 type: array
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
               nameServerVolumeSize:
                 description: >-
                   The size of the largest volume of the name servers; the spec cannot ask for
@@ -8219,7 +8247,11 @@ spec:
                       - pod
                       - ready
                       type: object
+                    maxItems: 9
                     type: array
+                    x-kubernetes-list-map-keys:
+                    - pod
+                    x-kubernetes-list-type: map
                   ready:
                     description: Number of ready name servers.
                     format: int32
@@ -8248,13 +8280,13 @@ spec:
                   cluster, fenced brokers, and annotations of pods.
                 items:
                   type: string
+                maxItems: 100
                 type: array
+                x-kubernetes-list-type: set
               readyBrokers:
-                description: "`4/4`: registered and ready brokers, of those requested."
-                type: string
-              readyNameServers:
-                description: "`2/2`: ready name servers, of those requested."
-                type: string
+                description: The number of brokers that are ready and registered.
+                format: int32
+                type: integer
               restoreDrill:
                 description: The last restore drills, with broker.backup.drill.
                 properties:
@@ -8297,11 +8329,13 @@ spec:
                     description: What the step is waiting for.
                     type: string
                   messages:
-                    description: How many messages still have to be read or delivered, if the group reports it.
+                    description: |-
+                      How many messages still have to be read or delivered, if the group reports it. The number is
+                      rounded up to two significant digits.
                     format: int64
                     type: integer
                   progressed:
-                    description: When the step began or the number of messages fell last.
+                    description: When the step began or that number fell last.
                     format: date-time
                     type: string
                   step:
@@ -8320,11 +8354,10 @@ spec:
               selector:
                 description: A label selector for the broker pods, for the scale subresource.
                 type: string
-              terms:
-                description: >-
-                  The election terms of these pods (dledger) or their epochs (failover), in the
-                  same order.
-                type: string
+              upToDateBrokers:
+                description: The number of brokers that run with the requested settings.
+                format: int32
+                type: integer
               version:
                 description: |-
                   The oldest version of the operator whose pod settings and default images the cluster still
@@ -8332,9 +8365,9 @@ spec:
                   waits for.
                 type: string
               waiting:
-                description: >-
-                  What the cluster is waiting for, with the start of each wait; at most a hundred
-                  rows.
+                description: |-
+                  What the cluster is waiting for, with the start of each wait. Of more than 100 waits, those
+                  for pods that do not run and the oldest ones are listed.
                 items:
                   description: |-
                     Something that the cluster is waiting for. If it takes longer than five minutes, the condition
@@ -8355,7 +8388,12 @@ spec:
                   - message
                   - since
                   type: object
+                  x-kubernetes-map-type: atomic
+                maxItems: 100
                 type: array
+                x-kubernetes-list-map-keys:
+                - for
+                x-kubernetes-list-type: map
             type: object
         required:
         - spec

@@ -1,15 +1,12 @@
 //! Backups on request (`RocketBackup`): decides which brokers make them, and what the status says.
 
-use std::collections::BTreeSet;
-
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 use crate::api::{
-    BackupPhase, BrokerGroupBackupStatus, BrokerStatusRole, RocketBackup, RocketBackupStatus,
-    RocketCluster,
+    BackupPhase, BrokerGroupBackupStatus, RocketBackup, RocketBackupStatus, RocketCluster,
 };
-use crate::status::{ConditionUpdate, READY, condition};
+use crate::status::{ConditionUpdate, READY, condition, reconciling};
 use crate::text::list;
 
 /// The broker that saves its group.
@@ -46,22 +43,15 @@ pub fn targets(
             "the RocketCluster {name} does not say where to save: set its field spec.broker.backup"
         ));
     }
-    let brokers = cluster.status.iter().flat_map(|status| &status.brokers);
-    let groups: BTreeSet<&String> = brokers.clone().map(|broker| &broker.name).collect();
-    if groups.is_empty() {
+    let groups = cluster.status.iter().flat_map(|s| &s.broker_groups);
+    let targets = Vec::from_iter(groups.map(|group| BackupSourcePod {
+        group: group.name.clone(),
+        pod: group.master.clone(),
+    }));
+    if targets.is_empty() {
         return Err(format!("the RocketCluster {name} has no brokers yet"));
     }
-    let master = |group: &String| {
-        let mut brokers = brokers.clone();
-        brokers
-            .find(|b| b.name == *group && b.role == Some(BrokerStatusRole::Master))
-            .map(|broker| broker.pod.clone())
-    };
-    let target = |group: &String| BackupSourcePod {
-        group: group.clone(),
-        pod: master(group),
-    };
-    Ok(groups.into_iter().map(target).collect())
+    Ok(targets)
 }
 
 /// How long the backup is kept; `None` for ever.
@@ -97,7 +87,7 @@ pub fn status_from_progress(
                     name: target.group.clone(),
                     pod: pod.clone(),
                     time: Time(Timestamp::from_millisecond(*time).unwrap_or(now.0)),
-                    size: *bytes,
+                    size_bytes: *bytes,
                 })
             }
             (BackupProgress::Waits(Some(why)), Some(pod)) => waits.push(format!("{pod}: {why}")),
@@ -105,7 +95,6 @@ pub fn status_from_progress(
             (_, None) => waits.push(format!("{} has no master", target.group)),
         }
     }
-    let size = format_size(groups.iter().map(|group| group.size).sum());
     if !waits.is_empty() {
         let says = ConditionUpdate::new(READY, false, "Running", list(&waits));
         return RocketBackupStatus {
@@ -113,13 +102,15 @@ pub fn status_from_progress(
             ..status(backup, BackupPhase::Running, says, now)
         };
     }
+    let size_bytes = groups.iter().map(|group| group.size_bytes).sum();
+    let size = format_size(size_bytes);
     let message = format!("{size} of {} broker groups are saved", groups.len());
     let says = ConditionUpdate::new(READY, true, "Completed", message);
     let keep = keep_seconds(backup).map(|seconds| SignedDuration::from_secs(seconds.into()));
     RocketBackupStatus {
         completed_at: Some(now.clone()),
         expires_at: keep.and_then(|keep| Some(Time(now.0.checked_add(keep).ok()?))),
-        size: Some(size),
+        size_bytes: Some(size_bytes),
         broker_groups: groups,
         ..status(backup, BackupPhase::Completed, says, now)
     }
@@ -136,10 +127,13 @@ fn status(
         .as_ref()
         .map_or(&[][..], |status| &status.conditions);
     let generation = backup.metadata.generation;
+    let goes_on = reconciling(&says);
     RocketBackupStatus {
         observed_generation: generation,
         phase: Some(phase),
-        conditions: vec![condition(says, generation, before, now)],
+        conditions: ([says].into_iter().chain(goes_on))
+            .map(|says| condition(says, generation, before, now))
+            .collect(),
         ..RocketBackupStatus::default()
     }
 }
@@ -167,9 +161,9 @@ mod tests {
         .unwrap()
     }
 
-    fn cluster(to: Value, brokers: Value) -> RocketCluster {
+    fn cluster(to: Value, groups: Value) -> RocketCluster {
         let spec = json!({"mode": "2m-2s-async", "broker": {"backup": to}});
-        let status = json!({"brokers": brokers});
+        let status = json!({"brokerGroups": groups});
         serde_json::from_value(json!({
             "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster", "metadata": {"name": "demo"}, "spec": spec,
             "status": status}))
@@ -179,12 +173,7 @@ mod tests {
     #[test]
     fn the_master_of_each_group_saves_it() {
         let to = || json!({"to": "s3://b"});
-        let row = |name: &str, pod: &str, role: Value| json!({"name": name, "pod": pod, "role": role, "ready": true, "registered": true, "upToDate": true});
-        let all = json!([
-            row("a", "a0", json!("Slave")),
-            row("a", "a1", json!("Master")),
-            row("b", "b0", Value::Null)
-        ]);
+        let all = json!([{"name": "a", "master": "a1"}, {"name": "b"}]);
         let one = backup(Value::Null);
         let found = targets(&one, Some(&cluster(to(), all))).unwrap();
         let found: Vec<_> = found
@@ -225,6 +214,7 @@ mod tests {
         );
         assert_eq!(status.phase, Some(BackupPhase::Running));
         assert_eq!(status.conditions[0].message, "b0: no bucket");
+        assert_eq!(status.conditions[1].type_, "Reconciling");
         assert_eq!((status.broker_groups.len(), status.completed_at), (1, None));
         let status = status_from_progress(
             &one,
@@ -232,7 +222,7 @@ mod tests {
             &now,
         );
         assert_eq!(status.phase, Some(BackupPhase::Completed));
-        assert_eq!(status.size.as_deref(), Some("3.0Mi"));
+        assert_eq!(status.size_bytes, Some(3 << 20));
         assert_eq!(status.expires_at.unwrap().0.as_second(), 1_007_200);
         assert_eq!(status.conditions[0].status, "True");
     }

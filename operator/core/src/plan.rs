@@ -68,7 +68,7 @@ pub use terminating_claims::postpone_stops;
 pub use update::settings_version;
 
 use self::gate::{GatedStep, SafetyGate, StepRisk};
-use self::group::{MAX_LAG_BYTES, ObservedBrokerGroup, describe_lag};
+use self::group::{MAX_LAG_BYTES, ObservedBrokerGroup};
 use self::parallel_restart::{RestartCanaryStatus, RestartCandidate};
 use self::scaling::ScalingPlan;
 use crate::api::{BrokerStatusRole, ClusterMode};
@@ -976,9 +976,9 @@ fn check_in_sync(
             .because(format!("{name} does not vote in {} yet", group.name));
     }
     match (broker.in_sync, broker.lag_bytes) {
-        (Some(false), Some(lag)) if lag > MAX_LAG_BYTES => PodAvailability::Behind.because(
-            format!("{name} has not caught up: it is {}", describe_lag(lag)),
-        ),
+        (Some(false), Some(lag)) if lag > MAX_LAG_BYTES => {
+            PodAvailability::Behind.because(format!("{name} has not caught up"))
+        }
         (Some(false), _) => PodAvailability::Behind.because(format!(
             "{name} does not follow {}",
             group.master.as_deref().unwrap_or("its master")

@@ -11,6 +11,14 @@ use serde_json::{Value, json};
 use crate::api::{BrokerSpec, ExternalAccessSpec, NameServerSpec, RocketClusterSpec, SecuritySpec};
 use crate::keys;
 
+/// The fingerprint of a whole spec. It does not change when the cluster is paused.
+pub(crate) fn of_whole_spec(spec: &RocketClusterSpec) -> String {
+    fingerprint(&json!(RocketClusterSpec {
+        paused: false,
+        ..spec.clone()
+    }))
+}
+
 /// The fingerprint for each kind of pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SpecHash {

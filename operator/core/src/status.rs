@@ -1,31 +1,37 @@
-//! What the user sees: conditions with a reason and a message, and a row for each broker.
+//! What the user sees: conditions with a reason and a message, totals, and rows (`docs/status.md`).
 //!
-//! `Ready` says whether the cluster works as requested, `Progressing` whether the operator is still
-//! changing it, and `Degraded` whether the user has to do something. A condition keeps its time as
-//! long as its status stays the same, so the status of an unchanged cluster does not change.
+//! `Available` says whether clients can send and consume, `Ready` whether the cluster is as its spec
+//! says, `Progressing` whether the operator is changing it, and `Degraded` whether the user should
+//! look at it. Exactly one of `Ready`, `Reconciling` and `Stalled` is true.
 //!
-//! `Ready` stays true while a planned restart stops one pod after the other, as long as each comes
-//! back in time.
+//! A condition keeps its time as long as its status stays the same, and no field or message has a
+//! number that moves with traffic. So the status of an unchanged cluster does not change.
 //!
 //! The status stores the start of every wait. A wait that takes too long always becomes `Degraded`.
 
+mod availability;
 mod backups;
+mod bounds;
 mod console;
 mod failover;
+mod readiness;
 mod remedies;
 mod scale_in;
 mod survival;
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use k8s_openapi::jiff::Timestamp;
 
 pub use self::failover::new_elections;
+pub use self::readiness::is_outage;
 use self::remedies::with_remedy;
 pub use self::scale_in::{REMEDY as SCALE_IN_REMEDY, message as removal};
 pub use self::survival::{SURVIVES_NODE_LOSS, SURVIVES_ZONE_LOSS};
 use crate::api::{
     BrokerGroupStatus, BrokerStatus, BrokerStatusRole, ClusterWaitStatus, GrpcEndpointStatus,
-    NameServerPodStatus, NameServersStatus, PodPlacement, RocketClusterStatus, ScaleInStatus,
+    MAX_STATUS_ROWS, NameServerPodStatus, NameServersStatus, PodPlacement, RocketClusterStatus,
+    ScaleInStatus,
 };
 use crate::build::{
     BROKER_GRPC_PORT, BROKER_PORT, ClusterComponent, LABEL_CLUSTER, LABEL_COMPONENT,
@@ -35,8 +41,8 @@ use crate::names;
 use crate::plan::group::{ObservedBrokerGroup, ObservedRaftGroup};
 use crate::plan::{
     DesiredPod, DisruptivePlanStep, ObservedCluster, ObservedPod, PlannedMembershipChange,
-    QUORUM_AT_RISK, REBUILD_REFUSED, ROLLED_BACK, ReconcilePlan, UnhealthyPod, check_healthy,
-    desired_pods, parallel_restart, settings_version, stranded_remedy, volume_size,
+    QUORUM_AT_RISK, ROLLED_BACK, ReconcilePlan, SECRET_NOT_USABLE, UnhealthyPod, check_healthy,
+    desired_pods, settings_version, stranded_remedy, volume_size,
 };
 use crate::ports::host_port;
 use crate::text::{MAX_LISTED_PODS, list};
@@ -44,8 +50,10 @@ pub use crate::upgrade_queue::UPDATE_PENDING;
 use crate::upgrade_queue::{UPDATING, WAITS_FOR_TURN};
 use crate::validate::ValidatedClusterSpec;
 
-/// The cluster works as requested.
+/// The cluster is as its spec says.
 pub const READY: &str = "Ready";
+/// Clients can send and consume.
+pub const AVAILABLE: &str = "Available";
 /// The operator is still changing the cluster.
 pub const PROGRESSING: &str = "Progressing";
 /// The user has to do something.
@@ -54,16 +62,19 @@ pub const DEGRADED: &str = "Degraded";
 /// The spec protects less than it seems to. This condition exists only while it is true.
 pub const SECURITY_WARNING: &str = "SecurityWarning";
 
-/// The same as [`PROGRESSING`] for tools that know no RocketClusters, such as Flux and
-/// `helm --wait`. These two conditions exist only while they are true.
+/// The object is not ready, and may become ready without a person. This condition and the next are
+/// for tools such as Flux and `helm --wait`, and exist only while they are true.
 pub(crate) const RECONCILING: &str = "Reconciling";
 /// Nothing goes on until the user does something.
 pub const STALLED: &str = "Stalled";
 
+/// Reason of a condition: `spec.paused` is true.
+pub const PAUSED: &str = "Paused";
+/// Reason of a condition: `spec.hibernated` is true.
+pub const HIBERNATED: &str = "Hibernated";
+
 /// Longest message. The API server accepts 32768 characters.
 const MAX_MESSAGE_CHARS: usize = 2_000;
-/// At most this many waits are stored.
-const MAX_WAITS: usize = 100;
 /// A longer wait becomes `Degraded`.
 pub const LONG_WAIT_SECONDS: i64 = 300;
 /// The same if Kubernetes reports a reason why a pod is not created. This rarely resolves itself,
@@ -76,6 +87,8 @@ const NOT_STARTED_WAIT_SECONDS: i64 = 60;
 /// can spare no other. At the end of a planned restart, a leader may not have heard from everybody
 /// yet.
 const MISSING_WAIT_SECONDS: i64 = 60;
+/// A Secret that is missing or wrong for so long makes the cluster `Stalled`.
+const SECRET_WAIT_SECONDS: i64 = 120;
 /// Reason of a condition: a step takes too long. Deployments use the same reason.
 pub const DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
 
@@ -112,6 +125,31 @@ impl ConditionUpdate {
     }
 }
 
+/// `Reconciling`, if this condition `Ready` is false.
+pub(crate) fn reconciling(ready: &ConditionUpdate) -> Option<ConditionUpdate> {
+    (!ready.status).then(|| ConditionUpdate::new(RECONCILING, true, &ready.reason, &ready.message))
+}
+
+/// A number as the API has it.
+pub(crate) fn count(number: usize) -> i32 {
+    i32::try_from(number).unwrap_or(i32::MAX)
+}
+
+fn find<'a>(status: Option<&'a RocketClusterStatus>, kind: &str) -> Option<&'a Condition> {
+    status?.conditions.iter().find(|c| c.type_ == kind)
+}
+
+/// A broker's reason for not being ready, without the number of bytes by which it is behind.
+pub fn without_lag(reason: String) -> String {
+    match reason.split_once(" bytes behind") {
+        Some((before, after)) => {
+            let before = before.trim_end_matches(|c: char| c.is_ascii_digit());
+            format!("{before}too far behind{after}")
+        }
+        None => reason,
+    }
+}
+
 /// The status after a plan was carried out.
 pub fn status(
     plan: &ReconcilePlan,
@@ -124,40 +162,40 @@ pub fn status(
     let groups: Vec<ObservedBrokerGroup> = (0..cluster.broker.groups)
         .map(|group| ObservedBrokerGroup::observe(cluster, observed, group))
         .collect();
-    let well = |w: &DesiredPod| healthy(observed, w, &groups);
-    let count = |component: ClusterComponent| {
-        let all = wanted.iter().filter(|w| w.component == component);
-        let well = all.clone().filter(|w| well(w).is_ok()).count();
-        (well, all.count())
-    };
-    let (name_servers_well, name_servers) = count(ClusterComponent::NameServer);
-    let (brokers_well, brokers) = count(ClusterComponent::Broker);
     let unwell: Vec<(&DesiredPod, String)> = wanted
         .iter()
-        .filter_map(|w| Some((w, well(w).err()?.why)))
+        .filter_map(|w| Some((w, healthy(observed, w, &groups).err()?.why)))
         .collect();
-    let mut waiting = waits(plan, &unwell, previous, now);
+    let unwell_pods = BTreeSet::from_iter(unwell.iter().map(|(w, _)| &w.pod));
+    let mut waiting = waits(plan, observed, &unwell, previous, now);
 
     let rolls = is_rolling(plan, previous);
-    let planned = rolls && is_planned(cluster, observed, &unwell, &waiting, previous, now);
-    let ready = if unwell.is_empty() && !groups.iter().any(|g| g.takes_messages(observed)) {
-        let message = "no master takes messages: all are fenced (spec.broker.fenced), read-only (brokerPermission), or not opened yet";
-        ConditionUpdate::new(READY, false, "NoWritableBroker", message)
-    } else {
-        ready_condition(&unwell, planned, name_servers, brokers)
-    };
-    let ready = migrating_condition(plan).unwrap_or(ready);
     let scale_in = scale_in::scale_in_status(plan, previous, now);
     let progressing = progressing_condition(plan, scale_in.as_ref(), rolls);
+    let scale_in_problem = scale_in::degraded_reason(plan, scale_in.as_ref(), now);
+    let console_wait = console::wait(cluster, observed, previous, now);
+    let verdict = readiness::ReadinessInput {
+        plan,
+        observed,
+        groups: &groups,
+        unwell: &unwell,
+        waiting: &waiting,
+        console: console_wait.as_ref(),
+        progressing: &progressing,
+        scale_in_problem: scale_in_problem.as_ref(),
+        rolls,
+        previous,
+        now,
+    }
+    .verdict();
 
-    // `Ready` is about messages, so it does not depend on the console.
-    waiting.extend(console::wait(cluster, observed, previous, now));
+    waiting.extend(console_wait);
     // A planned restart takes the one member that a group can spare.
     let to_spare: &[ObservedBrokerGroup] = if rolls { &[] } else { &groups };
     let mut degraded = degraded_condition(plan, observed, &wanted, to_spare, &waiting, now);
     let restore_drill = backups::restore_drill(cluster, observed, previous);
     let others = [
-        scale_in::degraded_reason(plan, scale_in.as_ref(), now),
+        scale_in_problem,
         backups::overdue(observed),
         backups::failed_drill(restore_drill.as_ref()),
     ];
@@ -168,21 +206,18 @@ pub fn status(
         degraded.add_cause(reason, message);
     }
 
-    let for_tools = kstatus_condition(plan, &progressing, &degraded);
-    let mut says = vec![progressing, degraded, update_pending(plan, previous)];
-    // A hibernated cluster is as requested, but nobody should wait for it.
-    if !cluster.hibernated {
-        says.insert(0, ready);
-    }
-    says.extend(for_tools);
+    let available = availability::available_condition(plan, observed, &wanted, &groups);
+    let pending = update_pending(plan, previous);
+    let mut says = vec![verdict.ready, available, progressing, degraded, pending];
+    says.extend(verdict.why_not);
 
     let generation = cluster.generation;
     let mut rows: Vec<BrokerStatus> = wanted
         .iter()
         .filter(|w| w.component == ClusterComponent::Broker)
-        .map(|w| broker_status(plan, observed, w, &groups, well(w).is_ok()))
+        .map(|w| broker_status(plan, observed, w, &groups, !unwell_pods.contains(&w.pod)))
         .collect();
-    rows.sort_by_key(|row| natural_sort_key(&row.pod));
+    rows.sort_by_cached_key(|row| natural_sort_key(&row.pod));
 
     let restored = backups::has_begun(cluster, &rows, previous);
     let restored_at = backups::restored_at(cluster, observed, restored, previous, now);
@@ -195,17 +230,19 @@ pub fn status(
     }
     says.extend(warning.status.then_some(warning));
 
+    let brokers_with = |is_it: fn(&&BrokerStatus) -> bool| count(rows.iter().filter(is_it).count());
+    let has_copies = groups.iter().any(|group| group.brokers.len() > 1);
     let mut status = RocketClusterStatus {
         observed_generation: generation,
+        applied_spec_hash: verdict.applied_spec_hash,
         operator_version: Some(cluster.operator_version.clone()),
         version: settings_version(plan),
         conditions: conditions(says, generation, previous, now),
-        name_servers: Some(name_servers_status(cluster, observed, name_servers_well)),
+        name_servers: Some(name_servers_status(cluster, observed)),
         grpc: grpc_status(cluster, observed),
         restored,
         restored_at,
         restore_drill,
-        brokers: rows,
         console: console::console_status(cluster, observed),
         waiting,
         scale_in,
@@ -213,13 +250,9 @@ pub fn status(
         overrides: overrides(cluster, observed),
         broker_volume_size: volume_size(observed, ClusterComponent::Broker),
         name_server_volume_size: volume_size(observed, ClusterComponent::NameServer),
-        masters: masters(&groups),
-        terms: terms(&groups),
-        in_sync: in_sync(&groups),
-        broker_groups: groups
-            .iter()
-            .filter(|group| group.brokers.len() > 1)
-            .map(group_status)
+        broker_groups: (groups.iter())
+            .zip(rows.chunk_by(|a, b| a.name == b.name))
+            .map(|(group, brokers)| group_status(group, brokers))
             .collect(),
         groups: i32::try_from(observed.groups().count()).ok(),
         selector: Some(format!(
@@ -227,49 +260,18 @@ pub fn status(
             cluster.name,
             ClusterComponent::Broker.as_str()
         )),
-        ready_brokers: Some(format!("{brokers_well}/{brokers}")),
-        ready_name_servers: Some(format!("{name_servers_well}/{name_servers}")),
+        desired_brokers: Some(count(rows.len())),
+        ready_brokers: Some(brokers_with(|row| row.ready)),
+        up_to_date_brokers: Some(brokers_with(|row| row.up_to_date)),
+        in_sync_brokers: has_copies.then(|| brokers_with(|row| row.in_sync == Some(true))),
+        brokers: rows,
     };
+    // These conditions need all rows.
     let survives = survival::conditions(cluster, &status, previous, now);
     status.conditions.extend(survives);
+    bounds::truncate_brokers(&mut status);
+    bounds::truncate_migration(&mut status.migration);
     status
-}
-
-/// No send through this cluster's name servers reaches a group that has not taken over.
-fn migrating_condition(plan: &ReconcilePlan) -> Option<ConditionUpdate> {
-    let rows = (0..).zip(&plan.migration.rows);
-    let following: Vec<String> = rows
-        .filter(|(group, _)| plan.cluster.broker.follows_source(*group))
-        .map(|(_, row)| format!("{}: {}", row.name, row.message))
-        .collect();
-    (!following.is_empty())
-        .then(|| ConditionUpdate::new(READY, false, "Migrating", list(&following)))
-}
-
-/// `planned`: the unhealthy pods are those of a rolling restart.
-fn ready_condition(
-    unhealthy: &[(&DesiredPod, String)],
-    planned: bool,
-    name_servers: usize,
-    brokers: usize,
-) -> ConditionUpdate {
-    let problems: Vec<String> = unhealthy.iter().map(|(_, why)| why.clone()).collect();
-    if problems.is_empty() {
-        let name_servers = plural(name_servers, "name server");
-        let message =
-            format!("{name_servers}, {brokers} of {brokers} brokers registered and ready");
-        ConditionUpdate::new(READY, true, "AllRegistered", message)
-    } else if planned {
-        let message = format!("a rolling restart goes on; {}", list(&problems));
-        ConditionUpdate::new(READY, true, ROLLING, message)
-    } else if unhealthy
-        .iter()
-        .any(|(pod, _)| pod.component == ClusterComponent::NameServer)
-    {
-        ConditionUpdate::new(READY, false, "NameServersNotReady", list(&problems))
-    } else {
-        ConditionUpdate::new(READY, false, "BrokersNotRegistered", list(&problems))
-    }
 }
 
 fn progressing_condition(
@@ -282,12 +284,12 @@ fn progressing_condition(
         ConditionUpdate::new(
             PROGRESSING,
             false,
-            "Paused",
+            PAUSED,
             "spec.paused is true: the operator changes nothing",
         )
     } else if cluster.hibernated && plan.waiting.is_none() {
         let message = "spec.hibernated is true: no pod runs, and all volumes stay";
-        ConditionUpdate::new(PROGRESSING, false, "Hibernated", message)
+        ConditionUpdate::new(PROGRESSING, false, HIBERNATED, message)
     } else if let Some(DisruptivePlanStep::Rebuild(rebuild)) = &plan.disruption {
         let message = format!("restarting {}: {}", rebuild.pod, rebuild.why);
         ConditionUpdate::new(PROGRESSING, true, ROLLING, message)
@@ -359,7 +361,6 @@ fn progressing_condition(
 fn name_servers_status(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
-    ready: usize,
 ) -> NameServersStatus {
     let client = names::service_host(&names::name_server(&cluster.name), &cluster.namespace);
     let node_list: Vec<String> = (0..cluster.name_server.replicas)
@@ -368,8 +369,16 @@ fn name_servers_status(
             format!("{host}:{NAME_SERVER_PORT}")
         })
         .collect();
+    let pods: Vec<NameServerPodStatus> = (desired_pods(cluster).into_iter().rev())
+        .filter(|wanted| wanted.component == ClusterComponent::NameServer)
+        .map(|wanted| NameServerPodStatus {
+            ready: check_healthy(observed, &wanted, None).is_ok(),
+            placement: placement(observed.pod(&wanted.pod)),
+            pod: wanted.pod,
+        })
+        .collect();
     NameServersStatus {
-        ready: i32::try_from(ready).unwrap_or(i32::MAX),
+        ready: count(pods.iter().filter(|pod| pod.ready).count()),
         replicas: cluster.name_server.replicas,
         address: format!("{client}:{NAME_SERVER_PORT}"),
         cluster_ip_address: observed
@@ -379,14 +388,7 @@ fn name_servers_status(
         http_address: Some(format!("http://{client}:{NAME_SERVER_PORT}")),
         external_address: observed.external.name_servers.clone(),
         nodes: Some(node_list.join(";")),
-        pods: (desired_pods(cluster).into_iter().rev())
-            .filter(|wanted| wanted.component == ClusterComponent::NameServer)
-            .map(|wanted| NameServerPodStatus {
-                ready: check_healthy(observed, &wanted, None).is_ok(),
-                placement: placement(observed.pod(&wanted.pod)),
-                pod: wanted.pod,
-            })
-            .collect(),
+        pods,
     }
 }
 
@@ -433,7 +435,10 @@ fn overrides(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Vec<
             all.push(format!("rolling restarts do not wait for {}", pod.name));
         }
     }
-    all.truncate(MAX_WAITS);
+    if all.len() > MAX_STATUS_ROWS {
+        let left_out = all.split_off(MAX_STATUS_ROWS - 1).len();
+        all.push(format!("and {left_out} more"));
+    }
     all
 }
 
@@ -453,67 +458,8 @@ pub fn reports_rolling(status: Option<&RocketClusterStatus>) -> bool {
         .any(|c| c.type_ == PROGRESSING && c.reason == ROLLING)
 }
 
-/// Whether the unhealthy pods are what a planned restart causes: no more pods are away than restart
-/// together. Others may be not ready for a moment, because they have no master or no name server.
-fn is_planned(
-    cluster: &ValidatedClusterSpec,
-    observed: &ObservedCluster,
-    unwell: &[(&DesiredPod, String)],
-    waiting: &[ClusterWaitStatus],
-    previous: Option<&RocketClusterStatus>,
-    now: &Time,
-) -> bool {
-    let mut before = previous.iter().flat_map(|status| &status.conditions);
-    let was_ready = before.any(|c| c.type_ == READY && c.status == "True");
-    let pods = || unwell.iter().map(|(wanted, _)| observed.pod(&wanted.pod));
-    let is_away =
-        |pod: &Option<&ObservedPod>| pod.is_none_or(|pod| pod.terminating || pod.server.is_none());
-    let fails = pods().flatten().any(|pod| pod.trouble.is_some());
-    let in_time = waiting
-        .iter()
-        .all(|wait| elapsed_seconds(wait, now) < LONG_WAIT_SECONDS);
-    was_ready
-        && pods().filter(is_away).count() <= parallel_restart::max_unavailable_groups(cluster)
-        && !fails
-        && in_time
-}
-
 fn elapsed_seconds(wait: &ClusterWaitStatus, now: &Time) -> i64 {
     now.0.as_second() - wait.since.0.as_second()
-}
-
-/// The conditions by which tools that know no RocketClusters see whether a change is done.
-fn kstatus_condition(
-    plan: &ReconcilePlan,
-    progressing: &ConditionUpdate,
-    degraded: &ConditionUpdate,
-) -> Option<ConditionUpdate> {
-    // A request for one pod says nothing about the spec.
-    let refused = plan
-        .refusals
-        .iter()
-        .find(|refusal| ![QUORUM_AT_RISK, REBUILD_REFUSED].contains(&refusal.reason));
-    if let Some(refused) = refused {
-        return Some(ConditionUpdate::new(
-            STALLED,
-            true,
-            refused.reason,
-            refused.message.clone(),
-        ));
-    }
-    if [DEADLINE_EXCEEDED, scale_in::BLOCKED].contains(&degraded.reason.as_str()) {
-        let message = degraded.message.clone();
-        return Some(ConditionUpdate::new(
-            STALLED,
-            true,
-            degraded.reason.clone(),
-            message,
-        ));
-    }
-    progressing.status.then(|| {
-        let message = progressing.message.clone();
-        ConditionUpdate::new(RECONCILING, true, progressing.reason.clone(), message)
-    })
 }
 
 fn update_pending(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) -> ConditionUpdate {
@@ -521,7 +467,7 @@ fn update_pending(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) 
     if let Some(update) = &plan.update {
         let from = update.from.as_deref().unwrap_or("an earlier version");
         let (reason, why) = match &update.waits {
-            _ if plan.cluster.paused => ("Paused", "spec.paused is true"),
+            _ if plan.cluster.paused => (PAUSED, "spec.paused is true"),
             Some(waits) => (waits.reason, waits.message.as_str()),
             None => (WAITS_FOR_TURN, "other clusters come first"),
         };
@@ -579,12 +525,30 @@ pub fn refused(
         ConditionUpdate::new(DEGRADED, true, reason, message),
         ConditionUpdate::new(STALLED, true, reason, message),
     ];
-    RocketClusterStatus {
+    let status = RocketClusterStatus {
         observed_generation: generation,
         operator_version: Some(operator_version.to_owned()),
         conditions: conditions(says, generation, previous, now),
         ..previous.cloned().unwrap_or_default()
-    }
+    };
+    with_unknown_availability(status, generation, previous, now)
+}
+
+/// The operator has not asked the servers, which may well be serving clients.
+fn with_unknown_availability(
+    mut status: RocketClusterStatus,
+    generation: Option<i64>,
+    previous: Option<&RocketClusterStatus>,
+    now: &Time,
+) -> RocketClusterStatus {
+    let message = "the operator has not asked the servers; the condition Ready says why";
+    let says = ConditionUpdate::new(AVAILABLE, false, "NotObserved", message);
+    let before = previous.map_or(&[][..], |status| &status.conditions);
+    set_condition(
+        &mut status,
+        unknown_condition(says, generation, before, now),
+    );
+    status
 }
 
 /// A step that failed.
@@ -595,10 +559,11 @@ pub struct ReconcileFailure<'a> {
     pub only_user: bool,
 }
 
-/// A status in which `Degraded` says which step failed.
+/// A status in which `Ready` and `Degraded` say which step failed. `observed` is the result of
+/// [`status`], if the reconcile has come so far.
 pub fn failed(
     operator_version: &str,
-    known: RocketClusterStatus,
+    observed: Option<RocketClusterStatus>,
     generation: Option<i64>,
     failure: &ReconcileFailure<'_>,
     previous: Option<&RocketClusterStatus>,
@@ -609,15 +574,29 @@ pub fn failed(
         message,
         only_user,
     } = *failure;
-    let says = ConditionUpdate::new(DEGRADED, true, reason, message);
-    let mut status = with_condition(known, says, generation, previous, now);
-    if only_user {
-        // Deployment tools ignore the conditions of a generation that was not observed.
-        status.observed_generation = generation;
-        status.conditions.retain(|c| c.type_ != RECONCILING);
-        let says = ConditionUpdate::new(STALLED, true, reason, message);
+    let was_refused = find(observed.as_ref(), STALLED)
+        .map(|stalled| ConditionUpdate::new(STALLED, true, &stalled.reason, &stalled.message));
+    let mut status = observed.unwrap_or_else(|| {
+        let last = previous.cloned().unwrap_or_default();
+        with_unknown_availability(last, generation, previous, now)
+    });
+    let why_not = if only_user && !may_be_delivered(reason, previous, now) {
+        ConditionUpdate::new(STALLED, true, reason, message)
+    } else {
+        was_refused.unwrap_or_else(|| ConditionUpdate::new(RECONCILING, true, reason, message))
+    };
+    (status.conditions).retain(|c| ![RECONCILING, STALLED].contains(&c.type_.as_str()));
+    for says in [
+        ConditionUpdate::new(READY, false, reason, message),
+        ConditionUpdate::new(DEGRADED, true, reason, message),
+        why_not,
+    ] {
         status = with_condition(status, says, generation, previous, now);
     }
+    // Deployment tools ignore the conditions of a generation that was not observed.
+    status.observed_generation = generation;
+    // The plan counts as applied only if all of its steps have succeeded.
+    status.applied_spec_hash = previous.and_then(|last| last.applied_spec_hash.clone());
     // Otherwise other clusters would wait for this one.
     for condition in &mut status.conditions {
         if condition.reason == WAITS_FOR_TURN {
@@ -628,6 +607,14 @@ pub fn failed(
     status
 }
 
+/// Whether the problem is a Secret that another controller, such as cert-manager, may still
+/// deliver.
+fn may_be_delivered(reason: &str, previous: Option<&RocketClusterStatus>, now: &Time) -> bool {
+    let degraded = find(previous, DEGRADED).filter(|c| c.status == "True");
+    let since = degraded.map_or(now, |c| &c.last_transition_time);
+    reason == SECRET_NOT_USABLE && now.0.as_second() - since.0.as_second() < SECRET_WAIT_SECONDS
+}
+
 fn with_condition(
     mut status: RocketClusterStatus,
     says: ConditionUpdate,
@@ -635,10 +622,17 @@ fn with_condition(
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> RocketClusterStatus {
-    status.conditions.retain(|c| c.type_ != says.kind);
-    let says = conditions(vec![says], generation, previous, now);
-    status.conditions.extend(says);
+    let before = previous.map_or(&[][..], |status| &status.conditions);
+    set_condition(&mut status, condition(says, generation, before, now));
     status
+}
+
+/// A condition keeps its place, because another order would be another write.
+fn set_condition(status: &mut RocketClusterStatus, new: Condition) {
+    match status.conditions.iter_mut().find(|c| c.type_ == new.type_) {
+        Some(old) => *old = new,
+        None => status.conditions.push(new),
+    }
 }
 
 fn conditions(
@@ -661,6 +655,26 @@ pub(crate) fn condition(
     now: &Time,
 ) -> Condition {
     let truth = if says.status { "True" } else { "False" };
+    stored_condition(says, truth, generation, before, now)
+}
+
+/// The same with the status `Unknown`.
+fn unknown_condition(
+    says: ConditionUpdate,
+    generation: Option<i64>,
+    before: &[Condition],
+    now: &Time,
+) -> Condition {
+    stored_condition(says, "Unknown", generation, before, now)
+}
+
+fn stored_condition(
+    says: ConditionUpdate,
+    truth: &str,
+    generation: Option<i64>,
+    before: &[Condition],
+    now: &Time,
+) -> Condition {
     let same = before
         .iter()
         .find(|c| c.type_ == says.kind && c.status == truth);
@@ -685,25 +699,29 @@ fn healthy(
     check_healthy(observed, wanted, group)
 }
 
-/// All current waits: pods, and the next step if it waits for something else. A wait that was there
-/// before keeps its start.
+/// The current waits: pods, and the next step if it waits for something else. A wait that was there
+/// before keeps its start. One row is left for the console.
 fn waits(
     plan: &ReconcilePlan,
+    observed: &ObservedCluster,
     unwell: &[(&DesiredPod, String)],
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> Vec<ClusterWaitStatus> {
-    let pods = unwell.iter().map(|(w, why)| (w.pod.clone(), why.clone()));
     // There is no wait if the cluster is paused or the change was refused.
     let step = plan.waiting.as_ref().filter(|step| {
         !plan.cluster.paused && !plan.held && unwell.iter().all(|(_, why)| why != *step)
     });
     // If the message of a step changes, there was progress.
-    let step = step.map(|step| (without_long_numbers(step), step.clone()));
-    pods.chain(step)
-        .take(MAX_WAITS)
-        .map(|(what, message)| wait(what, &message, previous, now))
-        .collect()
+    let step = step.map(|step| {
+        let what = step.chars().take(MAX_MESSAGE_CHARS).collect();
+        wait(what, step, previous, now)
+    });
+    let pods = unwell.iter();
+    let mut all = Vec::from_iter(pods.map(|(w, why)| wait(w.pod.clone(), why, previous, now)));
+    bounds::truncate_pod_waits(&mut all, observed);
+    all.extend(step);
+    all
 }
 
 fn wait(
@@ -864,106 +882,22 @@ fn groups_at_minimum_quorum(
     (!sentences.is_empty()).then(|| list(&sentences))
 }
 
-/// How many brokers have everything their master has, of all brokers in groups with copies.
-fn in_sync<'a>(groups: impl IntoIterator<Item = &'a ObservedBrokerGroup>) -> Option<String> {
-    let copies: Vec<_> = groups
-        .into_iter()
-        .filter(|group| group.brokers.len() > 1)
-        .flat_map(|group| &group.brokers)
-        .collect();
-    let there = copies.iter().filter(|b| b.in_sync == Some(true)).count();
-    (!copies.is_empty()).then(|| format!("{there}/{}", copies.len()))
-}
-
-/// The first few of these names, separated by commas.
-fn truncated_list(all: Vec<String>) -> Option<String> {
-    let more = if all.len() > MAX_LISTED_PODS {
-        ",…"
-    } else {
-        ""
-    };
-    let named = all[..all.len().min(MAX_LISTED_PODS)].join(",");
-    (!all.is_empty()).then(|| format!("{named}{more}"))
-}
-
-fn masters(groups: &[ObservedBrokerGroup]) -> Option<String> {
-    truncated_list(groups.iter().filter_map(|g| g.master.clone()).collect())
-}
-
-fn terms(groups: &[ObservedBrokerGroup]) -> Option<String> {
-    let term = |group: &ObservedBrokerGroup| match &group.elected {
-        Some(elected) => Some(elected.term),
-        None => group.master.as_ref().and(failover::epoch(group)),
-    };
-    truncated_list(
-        groups
-            .iter()
-            .filter_map(term)
-            .map(|term| term.to_string())
-            .collect(),
-    )
-}
-
-fn group_status(group: &ObservedBrokerGroup) -> BrokerGroupStatus {
-    let elected = group.elected.as_ref();
+/// `brokers` are the rows of this group.
+fn group_status(group: &ObservedBrokerGroup, brokers: &[BrokerStatus]) -> BrokerGroupStatus {
+    let master = (brokers.iter()).find(|row| row.role == Some(BrokerStatusRole::Master));
     BrokerGroupStatus {
         name: group.name.clone(),
-        master: group.master.clone(),
-        in_sync: in_sync([group]).unwrap_or_default(),
-        commit_offset: group.commit_offset,
-        term: elected.map(|elected| elected.term),
-        commit_index: elected.map(|elected| elected.commit_index),
-        applied_index: elected.map(|elected| elected.applied_index),
+        master: master.map(|row| row.pod.clone()),
+        master_address: master
+            .filter(|row| row.ready)
+            .and_then(|row| row.address.clone()),
+        replicas: count(brokers.len()),
+        ready_replicas: count(brokers.iter().filter(|row| row.ready).count()),
+        term: group.elected.as_ref().map(|elected| elected.term),
         epoch: failover::epoch(group),
         in_sync_set: failover::in_sync_set(group),
         last_election: failover::last_election(group),
     }
-}
-
-/// The status without numbers that change with every message. Such a change alone is no reason to
-/// write the status.
-pub fn without_statistics(status: &RocketClusterStatus) -> RocketClusterStatus {
-    let mut status = status.clone();
-    for group in &mut status.broker_groups {
-        (group.commit_offset, group.commit_index, group.applied_index) = (None, None, None);
-    }
-    for broker in &mut status.brokers {
-        broker.lag_bytes = None;
-    }
-    for condition in &mut status.conditions {
-        condition.message = without_long_numbers(&condition.message);
-    }
-    for wait in &mut status.waiting {
-        wait.message = without_long_numbers(&wait.message);
-    }
-    if let Some(row) = &mut status.scale_in {
-        (row.messages, row.progressed) = (None, Time(Timestamp::UNIX_EPOCH));
-        row.message = without_long_numbers(&row.message);
-    }
-    status
-}
-
-/// A number with at least this many digits is a measurement and not a count.
-const STATISTIC_MIN_DIGITS: usize = 4;
-
-fn without_long_numbers(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    let mut digits = String::new();
-    for c in text.chars().chain(['\0']) {
-        if c.is_ascii_digit() {
-            digits.push(c);
-            continue;
-        }
-        if digits.len() >= STATISTIC_MIN_DIGITS {
-            out.push('#');
-        } else {
-            out.push_str(&digits);
-        }
-        digits.clear();
-        out.push(c);
-    }
-    out.pop();
-    out
 }
 
 fn broker_status(
@@ -988,7 +922,6 @@ fn broker_status(
             }
             None => report.and_then(|report| report.broker_id),
         },
-        lag_bytes: standing.filter(|_| copies).and_then(|s| s.lag_bytes),
         in_sync: standing.filter(|_| copies).and_then(|s| s.in_sync),
         address: observed
             .broker_ips

@@ -28,7 +28,9 @@ use crate::api::{
 };
 use crate::names;
 use crate::plan::scaling::{COMPACTION, FIFO, TopicSummary};
-use crate::status::{ConditionUpdate, READY, RECONCILING, STALLED, condition};
+use crate::status::{
+    ConditionUpdate, HIBERNATED, PAUSED, READY, RECONCILING, STALLED, condition, count,
+};
 use crate::text::list;
 
 /// Topics, consumer groups or users of a broker, by name.
@@ -507,6 +509,13 @@ pub struct MetadataReconcileBlocker {
     pub message: String,
 }
 
+impl MetadataReconcileBlocker {
+    /// Whether the cluster is paused or hibernated, which lasts until a person ends it.
+    pub fn is_stopped_by_user(&self) -> bool {
+        [PAUSED, HIBERNATED].contains(&self.reason)
+    }
+}
+
 /// The status of an object while nothing can be done.
 pub fn blocked_status(
     declaration: &DesiredMetadata,
@@ -514,12 +523,15 @@ pub fn blocked_status(
     now: &Time,
 ) -> MetadataResourceStatus {
     let ready = ConditionUpdate::new(READY, false, held.reason, &held.message);
-    let goes_on = ConditionUpdate::new(RECONCILING, true, held.reason, &held.message);
-    // The last known number stays.
-    let groups = declaration
-        .status
-        .as_ref()
-        .and_then(|status| status.broker_groups.clone());
+    let kind = if held.is_stopped_by_user() {
+        STALLED
+    } else {
+        RECONCILING
+    };
+    let goes_on = ConditionUpdate::new(kind, true, held.reason, &held.message);
+    // The last known numbers stay.
+    let last = declaration.status.as_ref();
+    let groups = last.and_then(|last| last.ready_broker_groups.zip(last.total_broker_groups));
     status_with(declaration, vec![ready, goes_on], groups, now)
 }
 
@@ -619,7 +631,7 @@ pub fn status(
             }
         ));
     }
-    let groups = format!("{there}/{}", brokers.len());
+    let groups = (count(there), count(brokers.len()));
     let says = if !refused.is_empty() {
         let message = list(&refused);
         vec![
@@ -655,19 +667,21 @@ pub fn status(
 fn status_with(
     declaration: &DesiredMetadata,
     says: Vec<ConditionUpdate>,
-    broker_groups: Option<String>,
+    ready_and_total_groups: Option<(i32, i32)>,
     now: &Time,
 ) -> MetadataResourceStatus {
     let last = declaration.status.as_ref();
     let before = last.map_or(&[][..], |status| &status.conditions);
     let conditions = says.into_iter();
+    let (ready_broker_groups, total_broker_groups) = ready_and_total_groups.unzip();
     MetadataResourceStatus {
         observed_generation: declaration.generation,
         conditions: conditions
             .map(|say| condition(say, declaration.generation, before, now))
             .collect(),
         name: Some(declaration.name.clone()),
-        broker_groups,
+        total_broker_groups,
+        ready_broker_groups,
         when_deleted: Some(declaration.when_deleted),
         credentials: declaration.credentials().cloned(),
         binding: last.and_then(|status| status.binding.clone()),

@@ -74,6 +74,8 @@ pub struct ValidatedClusterSpec {
     /// `None` without an API server; then the objects have no owner.
     pub uid: Option<String>,
     pub generation: Option<i64>,
+    /// The fingerprint of the whole spec, without `paused`.
+    pub spec_hash: String,
     pub mode: ClusterMode,
     /// `brokerClusterName`.
     pub cluster_name: String,
@@ -410,6 +412,7 @@ pub fn validate(
             .unwrap_or_else(|| "default".to_owned()),
         uid: cluster.metadata.uid.clone(),
         generation: cluster.metadata.generation,
+        spec_hash: crate::spec_hash::of_whole_spec(spec),
         mode,
         cluster_name,
         name_server: ValidatedNameServerSpec {

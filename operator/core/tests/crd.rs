@@ -88,3 +88,35 @@ fn no_field_keeps_a_null() {
         assert!(kept.is_empty(), "{kept:?}");
     }
 }
+
+#[test]
+fn every_list_in_a_status_has_a_key_and_a_bound() {
+    fn walk(path: &str, schema: &serde_json::Value, wrong: &mut Vec<String>) {
+        if schema["type"] == "array" {
+            let keys = schema["x-kubernetes-list-map-keys"].as_array();
+            let required = schema["items"]["required"].as_array();
+            let is_keyed = match schema["x-kubernetes-list-type"].as_str() {
+                Some("map") => (keys.zip(required))
+                    .is_some_and(|(keys, required)| keys.iter().all(|key| required.contains(key))),
+                other => other == Some("set"),
+            };
+            if !is_keyed || schema["maxItems"].is_null() {
+                wrong.push(path.to_owned());
+            }
+            walk(&format!("{path}[]"), &schema["items"], wrong);
+        }
+        for (name, property) in schema["properties"].as_object().into_iter().flatten() {
+            walk(&format!("{path}.{name}"), property, wrong);
+        }
+    }
+    for crd in api::crds() {
+        let kind = crd.spec.names.kind.clone();
+        let crd = serde_json::to_value(&crd).unwrap();
+        let root = &crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
+        let status = &root["properties"]["status"];
+        assert_eq!(status["default"]["observedGeneration"], -1, "{kind}");
+        let mut wrong = Vec::new();
+        walk(&kind, status, &mut wrong);
+        assert!(wrong.is_empty(), "{wrong:?}");
+    }
+}

@@ -19,6 +19,7 @@ use operator_core::plan::{
     ObservedRaftMember, ObservedRaftPeer, ObservedServerStatus, ObservedSlave,
     PlannedMembershipChange, ReplicationStatus,
 };
+use operator_core::status::without_lag;
 use protocol::body::{ClusterInfo, DLedgerState, DLedgerStatus, HARuntimeInfo};
 use protocol::constants::{EXTERNAL_ADDRESSES, ORDER_TOPIC_CONFIG};
 use protocol::controller::admin::CleanControllerBrokerDataRequestHeader;
@@ -481,7 +482,7 @@ impl RemotingClusterAdmin {
                 .map(|address| ip_of(address).to_owned())
                 .collect(),
             broker_id: listed.first().copied().flatten(),
-            not_ready: runtime.not_ready_reason,
+            not_ready: runtime.not_ready_reason.map(without_lag),
             uses_pod_ip: (config.values.get("brokerIP2"))
                 .is_some_and(|ip| ip == ip_of(&target.address)),
             values: config
@@ -554,9 +555,6 @@ fn member_from_dledger(status: &DLedgerStatus) -> ObservedRaftMember {
         id: status.self_id.clone(),
         leads: status.state == DLedgerState::Leader && status.leader_id == status.self_id,
         term: status.term,
-        commit_index: status.commit_index,
-        applied_index: status.applied_index,
-        commit_offset: status.commit_offset,
         peers: status
             .members
             .iter()

@@ -28,8 +28,6 @@ pub const FIELD_MANAGER: &str = "rocketcluster-operator";
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Longest pause after repeated failures.
 const MAX_BACKOFF: Duration = Duration::from_secs(120);
-/// Time between two writes of a status if only numbers such as the lag have changed.
-const STATS_WRITE_INTERVAL: Duration = Duration::from_secs(20);
 /// Clusters that wait for their turn list all clusters at most once in this time.
 const FLEET_CACHE_TTL: Duration = Duration::from_secs(5);
 /// Clusters that use the API server at the same time, unless the installation sets another number.
@@ -65,8 +63,6 @@ pub struct ReconcileContext {
     reporter: Reporter,
     /// Number of consecutive failures, by namespace and name.
     failures: Mutex<HashMap<(String, String), u32>>,
-    /// Time of the last write of each status, by namespace and name.
-    written: Mutex<HashMap<(String, String), Instant>>,
 }
 
 impl ReconcileContext {
@@ -100,7 +96,6 @@ impl ReconcileContext {
             slots: Semaphore::new(CONCURRENCY),
             reporter,
             failures: Mutex::default(),
-            written: Mutex::default(),
         }
     }
 
@@ -117,26 +112,6 @@ impl ReconcileContext {
     pub(crate) async fn acquire_permit(&self) -> Option<SemaphorePermit<'_>> {
         // It is never closed.
         self.slots.acquire().await.ok()
-    }
-
-    /// Whether the numbers in a status are old enough to be written again.
-    pub(crate) fn stats_due(&self, namespace: &str, name: &str) -> bool {
-        let Ok(written) = self.written.lock() else {
-            return false;
-        };
-        written
-            .get(&(namespace.to_owned(), name.to_owned()))
-            .is_none_or(|at| at.elapsed() >= STATS_WRITE_INTERVAL)
-    }
-
-    /// Notes that the status was written.
-    pub(crate) fn mark_stats_written(&self, namespace: &str, name: &str) {
-        if let Ok(mut written) = self.written.lock() {
-            if written.len() >= MAX_CACHE_ENTRIES {
-                written.clear();
-            }
-            written.insert((namespace.to_owned(), name.to_owned()), Instant::now());
-        }
     }
 
     /// Sends an event to the user. A failure is only logged.

@@ -10,7 +10,7 @@ use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::{RocketCluster, RocketClusterStatus};
 use operator_core::plan::{ObservedCluster, ReconcilePlan};
-use operator_core::status::{self, DEGRADED, READY, SECURITY_WARNING};
+use operator_core::status::{self, DEGRADED, HIBERNATED, READY, SECURITY_WARNING};
 use operator_core::validate::InvalidSpec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -36,19 +36,6 @@ pub(super) async fn write_reconciled(
     observed: &ObservedCluster,
 ) -> Result<Option<RocketClusterStatus>, Error> {
     let status = status::status(plan, observed, cluster.status.as_ref(), &now());
-    let before = cluster.status.as_ref();
-    // Each write of the status triggers another reconcile. Numbers that always change would keep
-    // the operator busy for ever.
-    let same_but_figures = before
-        .is_some_and(|b| status::without_statistics(b) == status::without_statistics(&status));
-    let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-    context
-        .metrics
-        .set_conditions(&namespace, &name, &status.conditions);
-    if same_but_figures && !context.stats_due(&namespace, &name) {
-        return Ok(Some(status));
-    }
-    context.mark_stats_written(&namespace, &name);
     record_transitions(context, cluster, cluster.status.as_ref(), &status).await;
     write(context, cluster, cluster.status.as_ref(), &status).await?;
     Ok(Some(status))
@@ -80,10 +67,7 @@ pub(super) async fn write_failed(
     error: &Error,
 ) -> Result<(), Error> {
     let (before, now) = (cluster.status.as_ref(), now());
-    let known = match seen {
-        Some((plan, observed)) => status::status(plan, observed, before, &now),
-        None => before.cloned().unwrap_or_default(),
-    };
+    let known = seen.map(|(plan, observed)| status::status(plan, observed, before, &now));
     let generation = cluster.metadata.generation;
     let status = status::failed(
         &context.defaults.tag,
@@ -179,8 +163,8 @@ where
     }
 }
 
-/// Sends an event for each election, when `Ready` changes, and for each new problem that the user
-/// has to solve.
+/// Sends an event for each election, when the cluster becomes ready or loses a server, and for each
+/// new problem that the user has to solve.
 async fn record_transitions(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -207,7 +191,10 @@ async fn record_transitions(
         let turned = old.map(|c| &c.status) != Some(&condition.status);
         let (type_, tell) = match condition.type_.as_str() {
             READY if condition.status == "True" => (EventType::Normal, turned),
-            READY => (EventType::Warning, turned && old.is_some()),
+            READY if status::is_outage(condition) => {
+                let ran = |old: &Condition| !status::is_outage(old) && old.reason != HIBERNATED;
+                (EventType::Warning, old.is_some_and(ran))
+            }
             DEGRADED | SECURITY_WARNING if condition.status == "True" => (
                 EventType::Warning,
                 turned || condition_changed(old, condition),

@@ -11,6 +11,7 @@ mod rules;
 mod scaling;
 mod security;
 mod simulation;
+mod steady_load;
 
 use std::collections::BTreeMap;
 
@@ -109,8 +110,8 @@ async fn a_cluster_comes_up() {
     let cluster = fake.get("rocketclusters", "demo").unwrap();
     let status = &cluster["status"];
     assert_eq!(
-        (&status["readyBrokers"], &status["readyNameServers"]),
-        (&json!("2/2"), &json!("2/2"))
+        (&status["readyBrokers"], &status["nameServers"]["ready"]),
+        (&json!(2), &json!(2))
     );
     assert_eq!(
         status["observedGeneration"],
@@ -448,7 +449,7 @@ async fn a_slave_that_does_not_catch_up_holds_its_master() {
     }
     // This pod is itself outdated and unhealthy, so it restarts. No other pod does.
     assert_eq!(restarts(&fake), ["demo-broker-0-1"]);
-    let detail = "a rolling restart goes on; demo-broker-0-1 has not caught up: it is more than 512 MiB behind";
+    let detail = "a rolling restart goes on; demo-broker-0-1 has not caught up";
     assert_eq!(condition(&fake, "demo", "Ready").2, detail);
     let row = &fake.get("rocketclusters", "demo").unwrap()["status"]["brokers"][1];
     assert_eq!(
@@ -459,9 +460,9 @@ async fn a_slave_that_does_not_catch_up_holds_its_master() {
     converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake).len(), 4);
     let status = &fake.get("rocketclusters", "demo").unwrap()["status"];
-    assert_eq!(status["inSync"], "4/4");
-    assert_eq!(status["masters"], "demo-broker-0-0,demo-broker-1-0");
-    assert_eq!(status["brokerGroups"][1]["inSync"], "2/2");
+    assert_eq!(status["inSyncBrokers"], 4);
+    assert_eq!(status["brokerGroups"][1]["master"], "demo-broker-1-0");
+    assert_eq!(status["brokerGroups"][1]["readyReplicas"], 2);
 }
 
 #[tokio::test]
@@ -541,8 +542,8 @@ async fn a_group_that_elects_is_restarted_leader_last_and_keeps_its_majority() {
     let leader = fake.state().elected["demo-broker-0"].leader.clone();
     assert_eq!(leader.as_deref(), Some("n0"));
     let status = &fake.get("rocketclusters", "demo").unwrap()["status"];
-    assert_eq!(status["masters"], "demo-broker-0-0");
-    assert_eq!(status["brokerGroups"][0]["inSync"], "3/3");
+    assert_eq!(status["brokerGroups"][0]["master"], "demo-broker-0-0");
+    assert_eq!(status["brokerGroups"][0]["readyReplicas"], 3);
     assert!(status["brokerGroups"][0]["term"].is_number());
     // The leader is not the member that the ordinals suggest.
     fake.state()
@@ -1296,7 +1297,7 @@ async fn an_update_that_gets_stuck_stops_at_the_first_cluster() {
     // The next version passes the check of its images, and is rolled back.
     reconcile_all(&fake, &version(&fake, "crashes"), 14).await;
     assert_eq!(condition(&fake, "a", "Degraded").1, "RolledBack");
-    assert_eq!(condition(&fake, "a", "Ready").0, "True");
+    assert_eq!(condition(&fake, "a", "Available").0, "True");
     assert_eq!(condition(&fake, "b", "UpdatePending").1, "WaitsForTurn");
     // The user goes back to the version before.
     reconcile_all(&fake, &version(&fake, "1"), 20).await;
@@ -1400,8 +1401,9 @@ fn kstatus(fake: &FakeKube, name: &str) -> &'static str {
             _ => {}
         }
     }
-    let ready = conditions.iter().find(|c| c["type"] == "Ready");
-    if ready.is_none_or(|ready| ready["status"] == "True") {
+    // Without this condition, the tools would not wait at all.
+    let ready = conditions.iter().find(|c| c["type"] == "Ready").unwrap();
+    if ready["status"] == "True" {
         "Current"
     } else {
         "InProgress"
@@ -1444,12 +1446,14 @@ async fn deployment_tools_see_when_a_change_is_done_and_when_it_never_will_be() 
 }
 
 #[tokio::test]
-async fn a_planned_roll_keeps_the_cluster_ready_and_writes_no_warning() {
+async fn a_planned_roll_keeps_the_cluster_available_and_writes_no_warning() {
     for spec in [
         multi_master(),
         with_slaves("2m-2s-sync"),
         dledger(json!({})),
     ] {
+        let mut spec = spec;
+        spec["nameServer"] = json!({"replicas": 2});
         let (fake, context) = running(spec.clone()).await;
         let mut next = spec.clone();
         next["image"] = json!({"tag": "2.0"});
@@ -1457,7 +1461,8 @@ async fn a_planned_roll_keeps_the_cluster_ready_and_writes_no_warning() {
         let pods = fake.names("pods").len();
         while restarts(&fake).len() < pods || !fake.all_are_ready() {
             reconcile_once(&fake, &context, "demo").await.unwrap();
-            let (truth, _, message) = condition(&fake, "demo", "Ready");
+            assert_eq!(condition(&fake, "demo", "Ready").0, "False", "{spec}");
+            let (truth, _, message) = condition(&fake, "demo", "Available");
             assert_eq!(truth, "True", "{spec}: {message}");
             fake.tick();
         }
@@ -1466,8 +1471,32 @@ async fn a_planned_roll_keeps_the_cluster_ready_and_writes_no_warning() {
         // Without a planned restart, a pod that is away counts.
         fake.remove("pods", "demo-broker-0-0");
         reconcile_once(&fake, &context, "demo").await.unwrap();
-        assert_eq!(condition(&fake, "demo", "Ready").0, "False");
+        assert_eq!(condition(&fake, "demo", "Ready").1, "BrokersNotRegistered");
+        assert_eq!(fake.state().warnings.len(), 1, "{spec}");
     }
+}
+
+#[tokio::test]
+async fn a_cluster_is_neither_ready_nor_available_while_its_only_master_restarts() {
+    let (fake, context) = running(json!({"mode": "single-master"})).await;
+    annotate(
+        &fake,
+        "demo-broker-0-0",
+        "rocketcluster.io/restart",
+        "in-turn",
+    );
+    // The first reconcile evicts the pod, and the second finds it missing.
+    for _ in 0..2 {
+        reconcile_once(&fake, &context, "demo").await.unwrap();
+        assert_eq!(restarts(&fake), ["demo-broker-0-0"]);
+        for kind in ["Ready", "Available"] {
+            assert_eq!(condition(&fake, "demo", kind).0, "False", "{kind}");
+        }
+    }
+    converge(&fake, &context, "demo").await;
+    assert_eq!(kstatus(&fake, "demo"), "Current");
+    assert_eq!(condition(&fake, "demo", "Available").0, "True");
+    assert_eq!(fake.state().warnings, [""; 0]);
 }
 
 #[tokio::test]

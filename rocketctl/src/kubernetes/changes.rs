@@ -88,13 +88,7 @@ fn ordered_topics(cluster: &str, topics: &[RocketTopic]) -> BTreeMap<String, i32
             spec.message_type,
             Some(MessageType::Fifo | MessageType::Lite)
         ) || spec.cleanup_policy == Some(CleanupPolicy::Compaction);
-        let groups = status
-            .broker_groups
-            .as_ref()?
-            .split_once('/')?
-            .0
-            .parse()
-            .ok()?;
+        let groups = status.ready_broker_groups?;
         (is_ordered && spec.cluster == cluster).then_some((status.name.clone()?, groups))
     };
     topics.iter().filter_map(placement).collect()
@@ -215,7 +209,7 @@ mod tests {
         let topic = serde_json::json!({
             "metadata": {"name": "orders"},
             "spec": {"cluster": "demo", "messageType": "FIFO"},
-            "status": {"name": "orders", "brokerGroups": "2/2"},
+            "status": {"name": "orders", "readyBrokerGroups": 2},
         });
         let (old, topics) = (
             cluster("{mode: multi-master}"),

@@ -63,7 +63,7 @@ struct TargetClusterArgs {
 
 #[derive(Subcommand, Debug)]
 enum KubectlPluginCommand {
-    /// Show brokers, roles, lag, and what the cluster is waiting for
+    /// Show brokers, roles, and what the cluster is waiting for
     Status {
         #[command(flatten)]
         target: TargetClusterArgs,

@@ -7,7 +7,7 @@ use operator_core::api::{
     BrokerGroupStatus, BrokerStatus, BrokerStatusRole, RocketCluster, RocketClusterStatus,
 };
 use operator_core::status::{
-    DEGRADED, PROGRESSING, READY, SURVIVES_NODE_LOSS, SURVIVES_ZONE_LOSS, UPDATE_PENDING,
+    AVAILABLE, DEGRADED, PROGRESSING, READY, SURVIVES_NODE_LOSS, SURVIVES_ZONE_LOSS, UPDATE_PENDING,
 };
 
 use crate::output::{TextTable, format_duration, print};
@@ -65,7 +65,7 @@ fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
             out += &format!("  {kind}: {}\n", says.message);
         }
     }
-    for kind in [SURVIVES_NODE_LOSS, SURVIVES_ZONE_LOSS] {
+    for kind in [AVAILABLE, SURVIVES_NODE_LOSS, SURVIVES_ZONE_LOSS] {
         if let Some(says) = condition(status, kind) {
             out += &format!("  {kind} is {}: {}\n", says.status, says.message);
         }
@@ -107,7 +107,7 @@ fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
         let state = if console.ready { "" } else { " (not ready)" };
         out += &format!("  console: {address}{state}\n");
     }
-    let mut table = TextTable::new(["POD", "ROLE", "ADDRESS", "LAG", "STATE"]);
+    let mut table = TextTable::new(["POD", "ROLE", "ADDRESS", "IN SYNC", "STATE"]);
     for broker in &status.brokers {
         table.row([
             broker.pod.clone(),
@@ -118,14 +118,19 @@ fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
             }
             .to_owned(),
             broker.address.clone().unwrap_or_default(),
-            broker
-                .lag_bytes
-                .map(|bytes| format!("{bytes} B"))
-                .unwrap_or_default(),
+            match broker.in_sync {
+                Some(true) => "yes",
+                Some(false) => "no",
+                None => "",
+            }
+            .to_owned(),
             state(broker).to_owned(),
         ]);
     }
     out += &table.text();
+    if let omitted @ 1.. = status.omitted_brokers() {
+        out += &format!("and {omitted} brokers that the status does not list\n");
+    }
     out.extend(status.broker_groups.iter().filter_map(election));
     out += &waits(status, now);
     out.push('\n');
@@ -186,7 +191,15 @@ fn plan(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
         .map(|broker| broker.pod.as_str())
         .collect();
     if !left.is_empty() {
-        out += &format!("to be restarted or created: {}\n", left.join(", "));
+        let total = status.desired_brokers.unwrap_or(0) - status.up_to_date_brokers.unwrap_or(0);
+        let more = match usize::try_from(total)
+            .unwrap_or(0)
+            .saturating_sub(left.len())
+        {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        out += &format!("to be restarted or created: {}{more}\n", left.join(", "));
     }
     out += &waits(status, now);
     for (kind, title) in [(UPDATE_PENDING, "later"), (DEGRADED, "needs you")] {
@@ -205,14 +218,15 @@ mod tests {
 
     fn rolling() -> RocketCluster {
         let condition = |kind: &str, status: &str, message: &str| json!({"type": kind, "status": status, "reason": "X", "message": message, "lastTransitionTime": "2026-01-01T00:00:00Z"});
-        let broker = |pod: &str, role: &str, up_to_date: bool| json!({"name": "broker-0", "pod": pod, "role": role, "address": "10.96.0.7:10911", "ready": true, "registered": true, "upToDate": up_to_date, "lagBytes": 0});
+        let broker = |pod: &str, role: &str, up_to_date: bool| json!({"name": "broker-0", "pod": pod, "role": role, "address": "10.96.0.7:10911", "ready": true, "registered": true, "upToDate": up_to_date, "inSync": true});
         serde_json::from_value(json!({
             "apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster",
             "metadata": {"name": "demo", "namespace": "shop", "generation": 2}, "spec": {"mode": "2m-2s-async"},
             "status": {
                 "observedGeneration": 2,
                 "conditions": [
-                    condition("Ready", "True", "a rolling restart goes on"),
+                    condition("Ready", "False", "a rolling restart goes on"),
+                    condition("Available", "True", "all broker groups take messages"),
                     condition("Progressing", "True", "restarting demo-broker-0-0 (its configuration has changed), 1 to go"),
                     condition("Degraded", "False", "no change is refused"),
                 ],
@@ -226,7 +240,7 @@ mod tests {
     #[test]
     fn a_group_with_failover_has_a_line_about_its_election() {
         let group = serde_json::json!({
-            "name": "broker-0", "inSync": "2/2", "epoch": 3, "inSyncSet": ["a", "b"],
+            "name": "broker-0", "epoch": 3, "inSyncSet": ["a", "b"],
             "lastElection": {"reason": "MasterLost", "time": "2026-01-31T12:00:00Z", "elected": "b"},
         });
         assert_eq!(
@@ -236,15 +250,25 @@ mod tests {
     }
 
     #[test]
+    fn brokers_without_a_row_are_counted() {
+        let (mut cluster, now) = (rolling(), jiff::Timestamp::UNIX_EPOCH);
+        let status = cluster.status.as_mut().unwrap();
+        (status.desired_brokers, status.up_to_date_brokers) = (Some(300), Some(100));
+        assert!(text(&cluster, now).contains("and 298 brokers that the status does not list"));
+        assert!(plan(&cluster, now).contains("demo-broker-0-0 and 199 more"));
+    }
+
+    #[test]
     fn a_status_in_words() {
         let now = "2026-01-01T00:02:00Z".parse().unwrap();
         assert_eq!(
             text(&rolling(), now),
-            "shop/demo (2m-2s-async): ready: a rolling restart goes on
+            "shop/demo (2m-2s-async): not ready: a rolling restart goes on
   Progressing: restarting demo-broker-0-0 (its configuration has changed), 1 to go
-POD              ROLE    ADDRESS          LAG  STATE
-demo-broker-0-0  master  10.96.0.7:10911  0 B  ready, to be restarted
-demo-broker-0-1  slave   10.96.0.7:10911  0 B  ready
+  Available is True: all broker groups take messages
+POD              ROLE    ADDRESS          IN SYNC  STATE
+demo-broker-0-0  master  10.96.0.7:10911  yes      ready, to be restarted
+demo-broker-0-1  slave   10.96.0.7:10911  yes      ready
 waits for 2 min: demo-broker-0-1 has not caught up
 
 "

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use admin::AdminClient;
 use anyhow::{Context as _, Result, ensure};
-use operator_core::api::{BrokerStatusRole, RocketCluster, RocketClusterStatus};
+use operator_core::api::{BrokerStatusRole, MAX_BROKER_ROWS, RocketCluster, RocketClusterStatus};
 use operator_core::build::BROKER_PORT;
 use operator_core::plan::scaling::TopicSummary;
 use operator_core::survival::{
@@ -38,6 +38,11 @@ pub(super) fn run(
 ) -> Result<()> {
     let cluster = validate(object, &OperatorDefaults::default())?;
     let status = object.status.clone().unwrap_or_default();
+    ensure!(
+        status.omitted_brokers() == 0,
+        "{} has more than the {MAX_BROKER_ROWS} brokers that its status can list; its conditions SurvivesNodeLoss and SurvivesZoneLoss cover all of them",
+        cluster.name
+    );
     let prediction = predict(&cluster, &status, lost);
     // A misspelt name must not look like good news.
     ensure!(

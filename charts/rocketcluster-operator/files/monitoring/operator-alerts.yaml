@@ -18,14 +18,17 @@ groups:
       summary: "The operator fails again and again ({{ $labels.reason }})"
       description: "Some clusters are not kept as requested."
       runbook: docs/monitoring.md#rocketclusteroperatorfails
-  - alert: RocketClusterNotReady
-    expr: rocketcluster_operator_cluster_condition{condition="Ready"} == 0
+  # A cluster that is ready and not available is hibernated, or follows the masters of another one.
+  - alert: RocketClusterUnavailable
+    expr: >-
+      rocketcluster_operator_cluster_condition{condition="Available"} == 0
+      unless ignoring (condition) rocketcluster_operator_cluster_condition{condition="Ready"} == 1
     for: 10m
     labels: {severity: critical}
     annotations:
-      summary: "The RocketCluster {{ $labels.cluster_namespace }}/{{ $labels.cluster }} is not ready"
-      description: "It does not serve all of its topics."
-      runbook: docs/monitoring.md#rocketclusternotready
+      summary: "The RocketCluster {{ $labels.cluster_namespace }}/{{ $labels.cluster }} is not available"
+      description: "Clients cannot send messages."
+      runbook: docs/monitoring.md#rocketclusterunavailable
   - alert: RocketClusterDegraded
     expr: rocketcluster_operator_cluster_condition{condition="Degraded"} == 1
     for: 5m

@@ -5,6 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::rocket_cluster::VolumeRetentionPolicy;
+use super::status::MAX_CONDITIONS;
 
 /// The status of a topic, consumer group or user, written by the operator.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
@@ -16,14 +17,18 @@ pub struct MetadataResourceStatus {
     pub observed_generation: Option<i64>,
     /// Conditions: Ready; and while they are true, Reconciling and Stalled.
     #[serde(default)]
+    #[schemars(length(max = MAX_CONDITIONS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
     /// The name in RocketMQ.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// `2/2`: broker groups that have it as requested, of all.
+    /// The number of broker groups, without one that is being removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub broker_groups: Option<String>,
+    pub total_broker_groups: Option<i32>,
+    /// The number of broker groups that have it as requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready_broker_groups: Option<i32>,
     /// What happens when this object is deleted. A change of spec.whenDeleted is in effect when it
     /// is here.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -64,7 +64,8 @@ pub use security::{
 use serde_json::json;
 pub use status::{
     BrokerGroupStatus, BrokerStatus, BrokerStatusRole, ClusterWaitStatus, GrpcEndpointStatus,
-    NameServerPodStatus, NameServersStatus, PodPlacement, RocketClusterStatus,
+    MAX_BROKER_ROWS, MAX_CONDITIONS, MAX_STATUS_ROWS, NameServerPodStatus, NameServersStatus,
+    PodPlacement, RocketClusterStatus,
 };
 pub use updates::{ClusterUpdatesSpec, DayOfWeek, MaintenanceWindow, UpdatePolicy};
 

@@ -8,6 +8,9 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::rocket_cluster::MAX_GROUPS;
+use super::status::MAX_CONDITIONS;
+
 /// A backup of all broker groups of a RocketCluster.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[kube(
@@ -23,7 +26,7 @@ use serde::{Deserialize, Serialize};
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
     printcolumn(name = "Phase", type_ = "string", json_path = ".status.phase"),
     printcolumn(name = "Completed", type_ = "date", json_path = ".status.completedAt"),
-    printcolumn(name = "Size", type_ = "string", json_path = ".status.size"),
+    printcolumn(name = "Bytes", type_ = "integer", json_path = ".status.sizeBytes"),
     printcolumn(name = "Expires", type_ = "string", json_path = ".status.expiresAt", priority = 1),
     printcolumn(name = "Status", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].message", priority = 1),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
@@ -60,13 +63,16 @@ pub struct RocketBackupStatus {
     pub expires_at: Option<Time>,
     /// The sum of all broker groups. Other backups share most of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub size: Option<String>,
-    /// One row for each broker group.
+    pub size_bytes: Option<i64>,
+    /// One row for each broker group that is saved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = MAX_GROUPS))]
+    #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
     pub broker_groups: Vec<BrokerGroupBackupStatus>,
-    /// The condition Ready, which is true when the backup is complete. Otherwise it says what is
-    /// missing.
+    /// Conditions: Ready, which is true when the backup is complete and otherwise says what is
+    /// missing; and until then, Reconciling.
     #[serde(default)]
+    #[schemars(length(max = MAX_CONDITIONS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
 }
@@ -83,6 +89,7 @@ pub enum BackupPhase {
 /// The backup of a broker group.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
+#[schemars(extend("x-kubernetes-map-type" = "atomic"))]
 pub struct BrokerGroupBackupStatus {
     /// The broker name.
     pub name: String,
@@ -90,6 +97,6 @@ pub struct BrokerGroupBackupStatus {
     pub pod: String,
     /// The time whose state it has.
     pub time: Time,
-    /// Bytes.
-    pub size: i64,
+    /// Its size.
+    pub size_bytes: i64,
 }

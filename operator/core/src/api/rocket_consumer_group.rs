@@ -25,7 +25,7 @@ use super::rocket_cluster::VolumeRetentionPolicy;
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
     printcolumn(name = "Group", type_ = "string", json_path = ".status.name"),
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].status"),
-    printcolumn(name = "Groups", type_ = "string", json_path = ".status.brokerGroups", description = "broker groups that have the consumer group as requested / all"),
+    printcolumn(name = "Groups", type_ = "integer", json_path = ".status.readyBrokerGroups", description = "broker groups that have the consumer group as requested"),
     printcolumn(name = "Status", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].message", priority = 1),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("has(self.spec.group) || !self.metadata.name.contains('.')")

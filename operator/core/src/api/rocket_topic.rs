@@ -26,7 +26,7 @@ use super::rocket_cluster::VolumeRetentionPolicy;
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
     printcolumn(name = "Topic", type_ = "string", json_path = ".status.name"),
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].status"),
-    printcolumn(name = "Groups", type_ = "string", json_path = ".status.brokerGroups", description = "broker groups that have the topic as requested / all"),
+    printcolumn(name = "Groups", type_ = "integer", json_path = ".status.readyBrokerGroups", description = "broker groups that have the topic as requested"),
     printcolumn(name = "Status", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].message", priority = 1),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("has(self.spec.topic) || (size(self.metadata.name) <= 127 && !self.metadata.name.contains('.'))")

@@ -27,7 +27,7 @@ use super::security::RenewalSpec;
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
     printcolumn(name = "User", type_ = "string", json_path = ".status.name"),
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].status"),
-    printcolumn(name = "Groups", type_ = "string", json_path = ".status.brokerGroups", description = "broker groups that have the user as requested / all"),
+    printcolumn(name = "Groups", type_ = "integer", json_path = ".status.readyBrokerGroups", description = "broker groups that have the user as requested"),
     printcolumn(name = "Status", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].message", priority = 1),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("(has(self.spec.user) ? self.spec.user : self.metadata.name) == (has(oldSelf.spec.user) ? oldSelf.spec.user : oldSelf.metadata.name)")

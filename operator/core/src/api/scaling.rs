@@ -40,12 +40,13 @@ pub struct ScaleInStatus {
     pub group: String,
     /// What is being done.
     pub step: ScaleInStep,
-    /// How many messages still have to be read or delivered, if the group reports it.
+    /// How many messages still have to be read or delivered, if the group reports it. The number is
+    /// rounded up to two significant digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub messages: Option<i64>,
     /// What the step is waiting for.
     pub message: String,
-    /// When the step began or the number of messages fell last.
+    /// When the step began or that number fell last.
     pub progressed: Time,
 }
 

@@ -1,4 +1,7 @@
 //! The status of a RocketCluster, written by the operator.
+//!
+//! Nothing in it changes with traffic, and every list has a key and a bound. The rows of long lists
+//! are atomic, so that `managedFields` does not repeat each of their fields.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use schemars::JsonSchema;
@@ -8,7 +11,15 @@ use super::backup::RestoreDrillStatus;
 use super::console::ConsoleStatus;
 use super::failover::ElectionStatus;
 use super::migration::MigrationStatus;
+use super::rocket_cluster::{MAX_GROUPS, MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP};
 use super::scaling::ScaleInStatus;
+
+/// The most conditions of an object of any kind.
+pub const MAX_CONDITIONS: usize = 16;
+/// The most rows in `status.brokers`.
+pub const MAX_BROKER_ROWS: usize = 200;
+/// The most rows in each of `status.waiting`, `status.migration` and `status.overrides`.
+pub const MAX_STATUS_ROWS: usize = 100;
 
 /// The status of a RocketCluster, written by the operator.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
@@ -26,9 +37,13 @@ pub struct RocketClusterStatus {
     /// waits for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// Conditions: Ready, Progressing, Degraded, UpdatePending, SurvivesNodeLoss, SurvivesZoneLoss;
-    /// and while they are true, Reconciling, Stalled and SecurityWarning.
+    /// A fingerprint of the spec, without spec.paused, that was last carried out completely.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub applied_spec_hash: Option<String>,
+    /// Conditions: Ready, Available, Progressing, Degraded, UpdatePending, SurvivesNodeLoss,
+    /// SurvivesZoneLoss; and while they are true, Reconciling, Stalled and SecurityWarning.
     #[serde(default)]
+    #[schemars(length(max = MAX_CONDITIONS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
     /// The name servers and their addresses for clients.
@@ -37,27 +52,39 @@ pub struct RocketClusterStatus {
     /// Addresses for clients that speak gRPC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grpc: Option<GrpcEndpointStatus>,
-    /// One row for each broker.
+    /// One row for each broker. If desiredBrokers is above 200, whole groups are left out: first
+    /// those whose brokers are all ready and up to date.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = MAX_BROKER_ROWS))]
+    #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["pod"]))]
     pub brokers: Vec<BrokerStatus>,
-    /// One row for each group, if groups have more than one broker.
+    /// One row for each broker group, in the order of their numbers. None is left out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = MAX_GROUPS))]
+    #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
     pub broker_groups: Vec<BrokerGroupStatus>,
     /// The console, while the spec has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console: Option<ConsoleStatus>,
-    /// What the cluster is waiting for, with the start of each wait; at most a hundred rows.
+    /// What the cluster is waiting for, with the start of each wait. Of more than 100 waits, those
+    /// for pods that do not run and the oldest ones are listed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = MAX_STATUS_ROWS))]
+    #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["for"]))]
     pub waiting: Vec<ClusterWaitStatus>,
     /// The removal of a broker group, while one goes on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scale_in: Option<ScaleInStatus>,
-    /// One row for each broker group, while the spec has broker.migration.
+    /// One row for each broker group, while the spec has broker.migration. Of more than 100 groups,
+    /// those that have taken over are left out first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = MAX_STATUS_ROWS))]
+    #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
     pub migration: Vec<MigrationStatus>,
     /// What users have asked for that differs from normal operation: a paused or hibernated
     /// cluster, fenced brokers, and annotations of pods.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = MAX_STATUS_ROWS), extend("x-kubernetes-list-type" = "set"))]
     pub overrides: Vec<String>,
     /// Whether all brokers have run since the cluster began with a backup. From then on, an empty
     /// volume is never filled from broker.restore.
@@ -77,27 +104,33 @@ pub struct RocketClusterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 24))]
     pub name_server_volume_size: Option<String>,
-    /// The pods that accept sends; only the first few.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub masters: Option<String>,
-    /// The election terms of these pods (dledger) or their epochs (failover), in the same order.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub terms: Option<String>,
-    /// `4/4`: brokers that have everything their master has, of all brokers in groups with copies.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub in_sync: Option<String>,
     /// The number of broker groups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<i32>,
     /// A label selector for the broker pods, for the scale subresource.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
-    /// `4/4`: registered and ready brokers, of those requested.
+    /// The number of brokers that should run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ready_brokers: Option<String>,
-    /// `2/2`: ready name servers, of those requested.
+    pub desired_brokers: Option<i32>,
+    /// The number of brokers that are ready and registered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ready_name_servers: Option<String>,
+    pub ready_brokers: Option<i32>,
+    /// The number of brokers that run with the requested settings.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub up_to_date_brokers: Option<i32>,
+    /// The number of brokers that have everything their master has, masters included. Only for
+    /// groups with more than one broker.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_sync_brokers: Option<i32>,
+}
+
+impl RocketClusterStatus {
+    /// The number of brokers that have no row in [`Self::brokers`].
+    pub fn omitted_brokers(&self) -> usize {
+        let desired = usize::try_from(self.desired_brokers.unwrap_or(0)).unwrap_or(0);
+        desired.saturating_sub(self.brokers.len())
+    }
 }
 
 /// The name servers and their addresses for clients.
@@ -124,6 +157,8 @@ pub struct NameServersStatus {
     pub nodes: Option<String>,
     /// One row for each name server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = MAX_NAME_SERVERS))]
+    #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["pod"]))]
     pub pods: Vec<NameServerPodStatus>,
 }
 
@@ -161,36 +196,37 @@ pub struct GrpcEndpointStatus {
     pub external_address: Option<String>,
 }
 
-/// A group with more than one broker. On a busy cluster the numbers can be some seconds old.
+/// One broker group.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
+#[schemars(extend("x-kubernetes-map-type" = "atomic"))]
 pub struct BrokerGroupStatus {
     /// Broker name.
     pub name: String,
-    /// The pod that accepts sends.
+    /// The pod that has the role of the master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master: Option<String>,
-    /// `3/3`: brokers that have everything the master has, of those requested.
-    pub in_sync: String,
-    /// The end, in bytes, of the part of the log that consumers can read.
+    /// The address of the master, while it is ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub commit_offset: Option<i64>,
+    pub master_address: Option<String>,
+    /// The number of its brokers that should run.
+    #[serde(default)]
+    pub replicas: i32,
+    /// The number of its brokers that are ready, registered and in sync.
+    #[serde(default)]
+    pub ready_replicas: i32,
     /// The master's election term (dledger).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub term: Option<i64>,
-    /// The last log entry that a majority has (dledger).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub commit_index: Option<i64>,
-    /// The last entry that the master has applied (dledger).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub applied_index: Option<i64>,
     /// The number of the last election (failover).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<i64>,
-    /// The pods that may become master without a loss, including the master (failover).
+    /// The pods that may become master without a loss, including the master (failover). Only for
+    /// groups that have rows in status.brokers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = MAX_REPLICAS_PER_GROUP), extend("x-kubernetes-list-type" = "set"))]
     pub in_sync_set: Vec<String>,
-    /// The last election (failover).
+    /// The last election (failover). Only for groups that have rows in status.brokers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_election: Option<ElectionStatus>,
 }
@@ -199,6 +235,7 @@ pub struct BrokerGroupStatus {
 /// Degraded reports it.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
+#[schemars(extend("x-kubernetes-map-type" = "atomic"))]
 pub struct ClusterWaitStatus {
     /// The pod or the step that is waited for.
     pub r#for: String,
@@ -218,6 +255,7 @@ pub enum BrokerStatusRole {
 /// One broker.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
+#[schemars(extend("x-kubernetes-map-type" = "atomic"))]
 pub struct BrokerStatus {
     /// Broker name; all brokers of a group have the same.
     pub name: String,
@@ -241,10 +279,6 @@ pub struct BrokerStatus {
     pub registered: bool,
     /// Whether the broker runs with the requested configuration, image and pod settings.
     pub up_to_date: bool,
-    /// How many bytes the broker is behind its master. On a busy cluster the number can be some
-    /// seconds old.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lag_bytes: Option<i64>,
     /// Whether the broker follows its master and has caught up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_sync: Option<bool>,

@@ -48,8 +48,6 @@ pub struct ObservedBrokerGroup {
     pub master: Option<String>,
     /// The master acknowledges no sends, because no slave is in sync.
     pub lacks_copies: bool,
-    /// The end of the part of the log that consumers can read, on the master.
-    pub commit_offset: Option<i64>,
     /// The report of the leader, in a dledger group.
     pub elected: Option<ObservedRaftGroup>,
     /// The reports of the members, in a group with failover.
@@ -76,8 +74,6 @@ pub struct ObservedFailoverGroup {
 pub struct ObservedRaftGroup {
     pub leader_id: String,
     pub term: i64,
-    pub commit_index: i64,
-    pub applied_index: i64,
     /// All members that the leader knows, including those whose pods are no longer wanted.
     pub members: Vec<String>,
     pub voters: Vec<String>,
@@ -197,9 +193,6 @@ impl ObservedBrokerGroup {
             }
             self.brokers.push(broker);
         }
-        if let ReplicationStatus::Master { end, .. } = master {
-            self.commit_offset = Some(end);
-        }
         self.lacks_copies = cluster.mode == ClusterMode::MasterSlaveSync
             && self.brokers.len() > 1
             && self.brokers[1..].iter().all(|b| b.in_sync == Some(false));
@@ -267,7 +260,6 @@ impl ObservedBrokerGroup {
             }
             self.brokers.push(broker);
         }
-        self.commit_offset = master.and_then(|master| master.report.max_phy_offset.try_into().ok());
         self.lacks_copies = master.is_some_and(|master| master.refuses_sends);
         self.failover = Some(ObservedFailoverGroup {
             state: state.cloned(),
@@ -319,7 +311,6 @@ impl ObservedBrokerGroup {
             self.brokers.push(broker);
         }
         let Some(leader) = leader else { return };
-        self.commit_offset = Some(leader.commit_offset);
         let ids = |wanted: &dyn Fn(&super::ObservedRaftPeer) -> bool| -> Vec<String> {
             leader
                 .peers
@@ -334,20 +325,6 @@ impl ObservedBrokerGroup {
             active: ids(&|peer| peer.voter && (peer.id == leader.id || peer.caught_up())),
             leader_id: leader.id.clone(),
             term: leader.term,
-            commit_index: leader.commit_index,
-            applied_index: leader.applied_index,
         });
-    }
-}
-
-/// A lag in coarse steps, such as "more than 64 MiB behind", so that a condition does not change
-/// with every byte.
-pub fn describe_lag(lag_bytes: i64) -> String {
-    let mib = (lag_bytes.max(0) >> 20).max(1);
-    let step = 1_i64 << (63 - mib.leading_zeros());
-    if step >= 1024 {
-        format!("more than {} GiB behind", step >> 10)
-    } else {
-        format!("more than {step} MiB behind")
     }
 }

@@ -428,7 +428,7 @@ impl ObservedCluster {
         let pod = self.pod(name);
         let message = pod.and_then(|pod| pod.server.as_ref()?.not_ready.as_deref());
         if lag > super::MAX_LAG_BYTES {
-            Err(format!("{name} is {}", super::describe_lag(lag)))
+            Err(format!("{name} has not caught up"))
         } else if source.is_retired() || pod.is_some_and(|pod| pod.ready) && message.is_none() {
             Ok(())
         } else {

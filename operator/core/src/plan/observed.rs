@@ -342,9 +342,6 @@ pub struct ObservedRaftMember {
     pub id: String,
     pub leads: bool,
     pub term: i64,
-    pub commit_index: i64,
-    pub applied_index: i64,
-    pub commit_offset: i64,
     pub peers: Vec<ObservedRaftPeer>,
 }
 

@@ -10,7 +10,7 @@
 //! from the group. A member that lost its volume stays a member; it catches up by itself.
 
 use super::gate::{GatedStep, SafetyGate, StepBlocker};
-use super::group::{ObservedBrokerGroup, describe_lag};
+use super::group::ObservedBrokerGroup;
 use super::{
     ObservedCluster, PlannedMembershipChange, PlannedMembershipStep, RejectedSpecChange, failover,
 };
@@ -211,10 +211,7 @@ impl BrokerGroupResizer<'_> {
             }
             // A new member is added only when all others are healthy.
             if live < wanted && broker.in_sync != Some(true) {
-                let how = broker.lag_bytes.map_or_else(
-                    || "is a member".to_owned(),
-                    |lag| format!("has caught up, it is {}", describe_lag(lag)),
-                );
+                let how = broker.lag_bytes.map_or("is a member", |_| "has caught up");
                 wait(
                     staged,
                     format!("{} grows further when {} {how}", seen.name, broker.pod),

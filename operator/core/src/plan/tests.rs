@@ -313,9 +313,6 @@ fn with_replication(cluster: &ValidatedClusterSpec) -> ObservedCluster {
                 id: names::member_id(ordinal),
                 leads: ordinal == 1,
                 term: 4,
-                commit_index: 90,
-                applied_index: 89,
-                commit_offset: 9_000,
                 peers: (0..replicas)
                     .map(|peer| ObservedRaftPeer {
                         id: names::member_id(peer),
@@ -405,12 +402,9 @@ fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
     for (what, message) in [
         (
             (1_i64 << 40) - (40 << 20),
-            "demo-broker-1-1 has not caught up: it is more than 32 MiB behind",
+            "demo-broker-1-1 has not caught up",
         ),
-        (
-            0,
-            "demo-broker-1-1 has not caught up: it is more than 1024 GiB behind",
-        ),
+        (0, "demo-broker-1-1 has not caught up"),
     ] {
         let mut observed = observed.clone();
         pod(&mut observed, "demo-broker-1-1")

@@ -1,11 +1,15 @@
 //! The status of groups with failover.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use protocol::controller::{ControllerBrokerGroupState, ReplicaId};
 
 use super::{MISSING_WAIT_SECONDS, elapsed_seconds};
-use crate::api::{ClusterMode, ClusterWaitStatus, ElectionStatus, RocketClusterStatus};
+use crate::api::{
+    ClusterMode, ClusterWaitStatus, ElectionStatus, MAX_REPLICAS_PER_GROUP, RocketClusterStatus,
+};
 use crate::plan::group::{ObservedBrokerGroup, ObservedFailoverGroup};
 use crate::validate::ValidatedClusterSpec;
 
@@ -31,7 +35,9 @@ pub(super) fn epoch(group: &ObservedBrokerGroup) -> Option<i64> {
 
 pub(super) fn in_sync_set(group: &ObservedBrokerGroup) -> Vec<String> {
     state_of(group).map_or_else(Vec::new, |(failover, state)| {
-        Vec::from_iter(state.in_sync.iter().map(|id| pod_of(failover, *id)))
+        let pods = BTreeSet::from_iter(state.in_sync.iter().map(|id| pod_of(failover, *id)));
+        let bound = MAX_REPLICAS_PER_GROUP.unsigned_abs() as usize;
+        pods.into_iter().take(bound).collect()
     })
 }
 

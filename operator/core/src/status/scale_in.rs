@@ -24,7 +24,7 @@ pub(super) fn scale_in_status(
     now: &Time,
 ) -> Option<ScaleInStatus> {
     let scale_in = plan.scaling.scale_in.as_ref()?;
-    let messages = scale_in.left.as_ref().map(ScaleInBlockingBacklog::messages);
+    let messages = (scale_in.left.as_ref()).map(|left| round_up(left.messages()));
     let before = previous.and_then(|status| status.scale_in.as_ref());
     let stands_still = before.filter(|before| {
         let is_less = matches!((messages, before.messages), (Some(now), Some(then)) if now < then);
@@ -37,6 +37,13 @@ pub(super) fn scale_in_status(
         message: message(scale_in),
         progressed: stands_still.map_or_else(|| now.clone(), |before| before.progressed.clone()),
     })
+}
+
+/// Rounds up to two significant digits, so that the status does not change with every message.
+pub(super) fn round_up(messages: i64) -> i64 {
+    let digits = messages.checked_ilog10().unwrap_or(0);
+    let step = 10_i64.pow(digits.saturating_sub(1));
+    messages.saturating_add(step - 1) / step * step
 }
 
 /// Reason and message if the removal takes too long, or if it waits for the user.
@@ -105,13 +112,13 @@ fn reasons(left: &ScaleInBlockingBacklog) -> Vec<String> {
     let mut reasons = Vec::new();
     for group in left.0.groups.iter().filter(|group| !group.online) {
         reasons.push(format!(
-            "consumer group {} is offline and has {} messages to read",
-            group.group, group.messages
+            "consumer group {} is offline and has messages to read",
+            group.group
         ));
     }
-    for (topic, messages) in &left.0.topics {
+    for topic in left.0.topics.keys() {
         reasons.push(format!(
-            "no consumer group reads the {messages} messages of topic {topic}"
+            "no consumer group reads the messages of topic {topic}"
         ));
     }
     let online: Vec<String> = left

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
-use super::{ConditionUpdate, condition, list};
+use super::{ConditionUpdate, condition, list, unknown_condition};
 use crate::api::RocketClusterStatus;
 use crate::survival::{
     BrokerGroupPrediction, FailureDomain, LossPrediction, MessagesAtRisk, placements, predict,
@@ -49,16 +49,8 @@ pub(super) fn conditions(
         let message = format!(
             "the zone of node {node} is unknown: it has no label topology.kubernetes.io/zone, or the operator may not read Nodes"
         );
-        let mut unknown = store(ConditionUpdate::new(
-            SURVIVES_ZONE_LOSS,
-            false,
-            "ZoneUnknown",
-            message,
-        ));
-        unknown.status = "Unknown".to_owned();
-        let same = (before.iter()).find(|c| c.type_ == unknown.type_ && c.status == unknown.status);
-        unknown.last_transition_time = same.map_or(now, |c| &c.last_transition_time).clone();
-        unknown
+        let says = ConditionUpdate::new(SURVIVES_ZONE_LOSS, false, "ZoneUnknown", message);
+        unknown_condition(says, cluster.generation, before, now)
     } else {
         let zones = places().filter_map(|place| place.zone.clone());
         let zones = BTreeSet::from_iter(zones.map(FailureDomain::Zone));

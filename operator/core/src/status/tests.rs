@@ -1,3 +1,6 @@
+mod bounds;
+mod conditions;
+
 use serde_json::json;
 
 use super::*;
@@ -34,7 +37,10 @@ fn all_is_well() {
     assert_eq!(ready.observed_generation, Some(3));
     assert_eq!(condition(&status, PROGRESSING).status, "False");
     assert_eq!(condition(&status, DEGRADED).status, "False");
-    assert_eq!(status.ready_brokers.as_deref(), Some("2/2"));
+    assert_eq!(
+        (status.ready_brokers, status.desired_brokers),
+        (Some(2), Some(2))
+    );
     let servers = status.name_servers.unwrap();
     assert_eq!(servers.address, "demo-namesrv.shop.svc:9876");
     assert_eq!(
@@ -80,7 +86,7 @@ fn who_is_missing_is_named_and_times_stay_while_nothing_changes() {
     );
     assert_eq!(ready.last_transition_time, at(2));
     assert_eq!(condition(&later, DEGRADED).last_transition_time, at(0));
-    assert_eq!(later.ready_brokers.as_deref(), Some("1/2"));
+    assert_eq!(later.ready_brokers, Some(1));
 }
 
 #[test]
@@ -118,11 +124,12 @@ fn a_spec_that_cannot_be_used_keeps_what_was_known() {
     );
     assert_eq!(after.observed_generation, Some(4));
     assert_eq!(after.brokers, before.brokers);
+    assert_eq!(condition(&after, AVAILABLE).status, "Unknown");
     assert_eq!(condition(&after, READY).reason, "InvalidSpec");
     assert_eq!(condition(&after, DEGRADED).message, "spec.mode: no");
     let failed = failed(
         "2",
-        before.clone(),
+        Some(before.clone()),
         Some(3),
         &ReconcileFailure {
             reason: "ApplyFailed",
@@ -132,42 +139,43 @@ fn a_spec_that_cannot_be_used_keeps_what_was_known() {
         Some(&before),
         &at(1),
     );
-    assert_eq!(condition(&failed, READY).status, "True");
+    assert_eq!(condition(&failed, READY).status, "False");
+    assert_eq!(condition(&failed, AVAILABLE).status, "True");
     assert_eq!(condition(&failed, DEGRADED).message, "boom");
-    assert_eq!(failed.conditions.len(), 4);
+    assert_eq!(condition(&failed, RECONCILING).message, "boom");
 }
 
 #[test]
-fn figures_that_always_move_are_no_news() {
-    let group = |offset: i64| crate::api::BrokerGroupStatus {
-        name: "broker-0".to_owned(),
-        commit_offset: Some(offset),
-        term: Some(3),
-        ..Default::default()
-    };
-    let cluster = cluster();
-    let observed = healthy(&cluster);
-    let mut one = status(&plan(&cluster, &observed), &observed, None, &at(0));
-    one.broker_groups = vec![group(1)];
-    one.brokers[0].lag_bytes = Some(7);
-    one.conditions[1].message = "x is 12345 bytes behind, 3 to go".to_owned();
-    let mut other = one.clone();
-    other.broker_groups = vec![group(2)];
-    other.brokers[0].lag_bytes = None;
-    other.conditions[1].message = "x is 777777 bytes behind, 3 to go".to_owned();
-    assert_eq!(without_statistics(&one), without_statistics(&other));
-    other.conditions[1].message = "x is 777777 bytes behind, 2 to go".to_owned();
-    assert_ne!(without_statistics(&one), without_statistics(&other));
+fn the_lag_is_taken_out_of_the_words_of_a_broker() {
+    for (said, told) in [
+        (
+            "9437184 bytes behind its master",
+            "too far behind its master",
+        ),
+        (
+            "no answer from 10.0.0.1:10912",
+            "no answer from 10.0.0.1:10912",
+        ),
+    ] {
+        assert_eq!(without_lag(said.to_owned()), told);
+    }
 }
 
 #[test]
-fn a_group_that_elects_tells_its_leader_its_term_and_how_far_everybody_is() {
+fn the_rest_of_a_scale_in_has_two_significant_digits() {
+    let rounded = [0, 1, 99, 100, 101, 1_234, 991_000].map(scale_in::round_up);
+    assert_eq!(rounded, [0, 1, 99, 100, 110, 1_300, 1_000_000]);
+}
+
+#[test]
+fn a_group_that_elects_tells_its_leader_its_term_and_who_is_in_sync() {
     use crate::plan::{ObservedRaftMember, ObservedRaftPeer, ReplicationStatus};
 
     let cluster = fixtures::cluster(json!({"mode": "dledger"}));
     let mut observed = healthy(&cluster);
     let nobody = status(&plan(&cluster, &observed), &observed, None, &at(0));
-    assert_eq!((nobody.masters, nobody.terms), (None, None));
+    let group = &nobody.broker_groups[0];
+    assert_eq!((&group.master, group.term), (&None, None));
     for pod in &mut observed.pods {
         let Some((_, ordinal)) = pod.name.split_once("-broker-0-") else {
             continue;
@@ -177,9 +185,6 @@ fn a_group_that_elects_tells_its_leader_its_term_and_how_far_everybody_is() {
             leads: id == "n1",
             id,
             term: 4,
-            commit_index: 90,
-            applied_index: 89,
-            commit_offset: 9_000,
             peers: [("n0", 7), ("n1", 0), ("n2", 64 << 20)]
                 .map(|(id, lag_bytes)| ObservedRaftPeer {
                     id: id.to_owned(),
@@ -192,23 +197,19 @@ fn a_group_that_elects_tells_its_leader_its_term_and_how_far_everybody_is() {
         });
     }
     let told = status(&plan(&cluster, &observed), &observed, None, &at(0));
-    assert_eq!(told.masters.as_deref(), Some("demo-broker-0-1"));
-    assert_eq!(told.terms.as_deref(), Some("4"));
-    assert_eq!(told.in_sync.as_deref(), Some("2/3"));
+    assert_eq!(
+        (told.in_sync_brokers, told.desired_brokers),
+        (Some(2), Some(3))
+    );
     let [group] = &told.broker_groups[..] else {
         panic!("{:?}", told.broker_groups)
     };
+    assert_eq!(group.master.as_deref(), Some("demo-broker-0-1"));
+    assert_eq!(group.master_address.as_deref(), Some("10.96.0.10:10911"));
     assert_eq!(
-        (
-            group.term,
-            group.commit_index,
-            group.applied_index,
-            group.commit_offset
-        ),
-        (Some(4), Some(90), Some(89), Some(9_000))
+        (group.term, group.ready_replicas, group.replicas),
+        (Some(4), 2, 3)
     );
-    let lags: Vec<_> = told.brokers.iter().map(|b| b.lag_bytes).collect();
-    assert_eq!(lags, [Some(7), Some(0), Some(64 << 20)]);
 }
 
 /// The same as [`at`], in minutes.
@@ -296,6 +297,8 @@ fn every_wait_has_a_reason_and_an_end() {
             "{what}: {}",
             degraded.message
         );
+        // A pod may just need long, for example for a restore.
+        assert_eq!(condition(&late, RECONCILING).status, "True", "{what}");
         // The message stays the same; otherwise each reconcile would write the status.
         assert_eq!(look(Some(&late), minute(9)), late, "{what}");
     }
@@ -378,17 +381,17 @@ fn a_roll_of_many_pods_is_no_long_wait() {
 }
 
 /// Runs the health check for Argo CD, as Argo CD does, and returns its verdict.
-fn argo_health(spec: serde_json::Value, status: &RocketClusterStatus) -> String {
-    argo_health_of("RocketCluster", spec, &json!(status))
+fn argo_health(status: &RocketClusterStatus) -> String {
+    argo_health_of("RocketCluster", &json!(status))
 }
 
-fn argo_health_of(kind: &str, spec: serde_json::Value, status: &serde_json::Value) -> String {
+fn argo_health_of(kind: &str, status: &serde_json::Value) -> String {
     let file = "../../deploy/argocd/health.yaml";
     let patch: serde_json::Value =
         serde_saphyr::from_str(&std::fs::read_to_string(file).unwrap()).unwrap();
     let script = &patch["data"][format!("resource.customizations.health.rocketcluster.io_{kind}")];
     let lua = mlua::Lua::new();
-    let object = json!({"metadata": {"generation": 3}, "spec": spec, "status": status});
+    let object = json!({"metadata": {"generation": 3}, "status": status});
     let object = mlua::LuaSerdeExt::to_value(&lua, &object).unwrap();
     lua.globals().set("obj", object).unwrap();
     let verdict: mlua::Table = lua.load(script.as_str().unwrap()).eval().unwrap();
@@ -397,11 +400,11 @@ fn argo_health_of(kind: &str, spec: serde_json::Value, status: &serde_json::Valu
 }
 
 #[test]
-fn argo_cd_has_a_check_for_every_other_kind() {
+fn argo_cd_has_a_check_for_every_kind() {
     let kinds = crate::api::crds()
         .into_iter()
         .map(|crd| crd.spec.names.kind);
-    for kind in kinds.filter(|kind| kind != "RocketCluster") {
+    for kind in kinds {
         let is = |kind: &str, status: &str| json!({"type": kind, "status": status, "message": "m"});
         for (generation, conditions, health) in [
             (-1, json!([]), "Progressing"),
@@ -413,13 +416,14 @@ fn argo_cd_has_a_check_for_every_other_kind() {
                 json!([is(READY, "False"), is(STALLED, "True")]),
                 "Degraded",
             ),
+            (
+                3,
+                json!([is(READY, "False"), {"type": STALLED, "status": "True", "reason": PAUSED, "message": "m"}]),
+                "Suspended",
+            ),
         ] {
             let status = json!({"observedGeneration": generation, "conditions": conditions});
-            assert_eq!(
-                argo_health_of(&kind, json!({}), &status),
-                health,
-                "{kind}: {status}"
-            );
+            assert_eq!(argo_health_of(&kind, &status), health, "{kind}: {status}");
         }
     }
 }
@@ -429,29 +433,34 @@ fn argo_cd_sees_how_a_cluster_is() {
     let cluster = cluster();
     let observed = healthy(&cluster);
     let well = status(&plan(&cluster, &observed), &observed, None, &at(0));
-    assert_eq!(argo_health(json!({}), &well), "Healthy");
+    assert_eq!(argo_health(&well), "Healthy");
     for why in ["paused", "hibernated"] {
-        assert_eq!(argo_health(json!({why: true}), &well), "Suspended");
+        let stopped = fixtures::cluster(json!({"mode": "multi-master", why: true}));
+        let seen = healthy(&stopped);
+        for previous in [Some(&well), None] {
+            let stopped = status(&plan(&stopped, &seen), &seen, previous, &at(1));
+            assert_eq!(argo_health(&stopped), "Suspended", "{why}");
+        }
     }
     let nobody_looked = RocketClusterStatus {
         observed_generation: Some(-1),
         ..RocketClusterStatus::default()
     };
-    assert_eq!(argo_health(json!({}), &nobody_looked), "Progressing");
+    assert_eq!(argo_health(&nobody_looked), "Progressing");
     let mut rolls = observed.clone();
     rolls.pods[0].revision = Some("r0".to_owned());
     let rolls = status(&plan(&cluster, &rolls), &rolls, Some(&well), &at(1));
-    assert_eq!(argo_health(json!({}), &rolls), "Progressing");
+    assert_eq!(argo_health(&rolls), "Progressing");
     let mut fails = observed.clone();
     fails.pods[0].trouble = Some("ImagePullBackOff".to_owned());
     let fails = status(&plan(&cluster, &fails), &fails, Some(&well), &at(1));
-    assert_eq!(argo_health(json!({}), &fails), "Degraded");
+    assert_eq!(argo_health(&fails), "Degraded");
     let refused = refused("2", Some(3), "InvalidSpec", "no", Some(&well), &at(1));
-    assert_eq!(argo_health(json!({}), &refused), "Degraded");
+    assert_eq!(argo_health(&refused), "Degraded");
 }
 
 #[test]
-fn a_console_is_told_and_does_not_decide_whether_the_cluster_is_ready() {
+fn a_console_is_told_and_does_not_decide_whether_the_cluster_is_available() {
     let spec = json!({"mode": "multi-master", "console": {"ingress": {"host": "mq.example.org", "path": "/mq"}}});
     let cluster = fixtures::cluster(spec);
     let mut observed = healthy(&cluster);
@@ -467,11 +476,12 @@ fn a_console_is_told_and_does_not_decide_whether_the_cluster_is_ready() {
         Some("http://mq.example.org/mq/")
     );
     assert_eq!(first.waiting[0].message, "demo-console is being started");
-    assert_eq!(condition(&first, READY).status, "True");
+    assert_eq!(condition(&first, READY).reason, "ConsoleNotReady");
+    assert_eq!(condition(&first, AVAILABLE).status, "True");
     assert_eq!(condition(&first, DEGRADED).status, "False");
 
     let late = says(&observed, Some(&first), &minute(6));
-    assert_eq!(condition(&late, READY).status, "True");
+    assert_eq!(condition(&late, AVAILABLE).status, "True");
     let message = &condition(&late, DEGRADED).message;
     assert_eq!(
         message,

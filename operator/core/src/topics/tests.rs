@@ -368,12 +368,12 @@ fn a_status_keeps_its_times_and_has_the_generation() {
     assert_eq!(
         (
             first.name.as_deref(),
-            first.broker_groups.as_deref(),
+            first.ready_broker_groups.zip(first.total_broker_groups),
             first.when_deleted
         ),
         (
             Some("orders"),
-            Some("1/1"),
+            Some((1, 1)),
             Some(VolumeRetentionPolicy::Retain)
         )
     );

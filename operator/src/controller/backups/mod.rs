@@ -142,7 +142,7 @@ async fn reconcile_backup(
         let done = status.broker_groups.iter().find(|g| g.name == target.group);
         if let Some(done) = done {
             let pod = Some(done.pod.clone());
-            let (time, bytes) = (done.time.0.as_millisecond(), done.size);
+            let (time, bytes) = (done.time.0.as_millisecond(), done.size_bytes);
             return Ok((
                 BackupSourcePod { pod, ..target },
                 BackupProgress::Done { time, bytes },

@@ -71,12 +71,9 @@ async fn a_backup_is_complete_when_each_master_has_saved_its_store_and_goes_when
         "demo",
         json!({"mode": "multi-master", "broker": {"backup": {"to": "s3://b"}}}),
     );
-    let row = |group: i32| {
-        json!({"name": format!("broker-{group}"), "pod": format!("demo-broker-{group}-0"), "role": "Master", "ready": true,
-            "registered": true, "upToDate": true})
-    };
+    let row = |group: i32| json!({"name": format!("broker-{group}"), "master": format!("demo-broker-{group}-0")});
     fake.edit("rocketclusters", "demo", |cluster| {
-        cluster["status"] = json!({"brokers": [row(0), row(1)]});
+        cluster["status"] = json!({"brokerGroups": [row(0), row(1)]});
     });
     for group in 0..2 {
         fake.insert("pods", json!({"apiVersion": "v1", "kind": "Pod",
@@ -97,8 +94,8 @@ async fn a_backup_is_complete_when_each_master_has_saved_its_store_and_goes_when
         .push("10.0.0.1:10914".to_owned());
     let status = step().await;
     assert_eq!(
-        (&status["phase"], &status["size"]),
-        (&json!("Completed"), &json!("2.0Mi"))
+        (&status["phase"], &status["sizeBytes"]),
+        (&json!("Completed"), &json!(2 << 20))
     );
     // A group that was ready is not asked again.
     let asked = memory.asked.lock().unwrap().clone();

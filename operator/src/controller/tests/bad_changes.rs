@@ -23,7 +23,7 @@ async fn a_wrong_tag_reaches_no_server_even_if_that_is_evicted() {
         message.contains("mqnamesrv:bad") && message.contains("no such image"),
         "{message}"
     );
-    assert_eq!(condition(&fake, "demo", "Ready").0, "True");
+    assert_eq!(condition(&fake, "demo", "Available").0, "True");
     assert!(fake.evict("demo-namesrv-0"));
     reconcile_times(&fake, &context, 4).await;
     assert_eq!(tags(&fake), ["1"; 2]);
@@ -70,7 +70,7 @@ async fn a_key_that_ends_the_start_is_tried_once_for_each_generation() {
         assert_eq!(reason, "RolledBack");
         let why = "demo-broker-0-0 cannot run with the new settings: CrashLoopBackOff: it ends";
         assert!(message.contains(why), "{message}");
-        assert_eq!(condition(&fake, "demo", "Ready").0, "True");
+        assert_eq!(condition(&fake, "demo", "Available").0, "True");
         assert_eq!(kstatus(&fake, "demo"), "Failed");
         assert_eq!(restarts(&fake), vec!["demo-broker-0-0"; 2 * tries]);
         assert_eq!(fake.get("rocketclusters", "demo").unwrap()["spec"], spec);
@@ -92,7 +92,7 @@ async fn a_rollback_ends_well_whenever_the_operator_dies() {
         reconcile_times(&fake, &context, 1).await;
         fake.crash_after(call, when);
         converge(&fake, &context, "demo").await;
-        assert_eq!(condition(&fake, "demo", "Ready").0, "True", "{call}");
+        assert_eq!(condition(&fake, "demo", "Available").0, "True", "{call}");
         assert_eq!(
             condition(&fake, "demo", "Degraded").1,
             "RolledBack",

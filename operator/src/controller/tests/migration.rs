@@ -62,7 +62,7 @@ async fn groups_follow_until_the_user_lets_them_take_over_one_after_the_other() 
     assert_eq!(value(&fake, "1-0", "brokerName"), "broker-b");
     assert_eq!(value(&fake, "1-1", "brokerId"), "101");
     assert!(value(&fake, "1-0", "namesrvAddr").ends_with(":9876;old:9876"));
-    assert_eq!(condition(&fake, "demo", "Ready").1, "Migrating");
+    assert_eq!(condition(&fake, "demo", "Ready").1, "Following");
     assert_eq!(first_row(&fake)["step"], "InSync");
     assert_eq!(source_keys(&fake, "broker-a"), "0 SYNC_MASTER 6");
 
@@ -126,7 +126,7 @@ async fn nothing_is_taken_over_while_anything_is_missing_and_it_can_be_called_of
     let mut asked = spec(&NAMES[..1]);
     asked["broker"]["migration"]["drainSeconds"] = json!(240);
     fake.user_applies("demo", asked);
-    expect("0 SYNC_MASTER 6", "1 GiB behind").await;
+    expect("0 SYNC_MASTER 6", "has not caught up").await;
     lag(1);
     expect("0 SYNC_MASTER 4", "producers move").await;
     fake.user_applies("demo", spec(&NAMES[..1]));

@@ -172,6 +172,8 @@ async fn a_cluster_whose_masters_are_all_fenced_is_not_ready() {
     fake.user_applies("demo", spec);
     converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Ready").1, "NoWritableBroker");
+    assert_eq!(condition(&fake, "demo", "Available").0, "False");
+    assert_eq!(kstatus(&fake, "demo"), "Failed");
 }
 
 #[tokio::test]

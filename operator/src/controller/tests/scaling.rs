@@ -106,7 +106,7 @@ async fn a_group_goes_when_its_messages_are_read_and_its_topics_are_elsewhere() 
         let row = fake.get("rocketclusters", "demo").unwrap()["status"]["scaleIn"].clone();
         assert_eq!(
             (&row["group"], &row["step"], &row["messages"]),
-            (&json!("broker-2"), &json!("Draining"), &json!(1234))
+            (&json!("broker-2"), &json!("Draining"), &json!(1300))
         );
         // The user changes their mind, and then again.
         fake.user_applies("demo", with_groups(mode, 3));
@@ -167,7 +167,7 @@ async fn consumers_that_are_offline_are_named_until_the_user_gives_them_up() {
         ("True", "ScaleInBlocked")
     );
     assert!(
-        message.contains("consumer group reports is offline and has 77 messages to read")
+        message.contains("consumer group reports is offline and has messages to read")
             && message.contains("spec.broker.scaleIn"),
         "{message}"
     );

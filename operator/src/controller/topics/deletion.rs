@@ -55,11 +55,10 @@ pub(super) async fn has_kept_volumes(
         .list_metadata(&ListParams::default().labels(&of_cluster))
         .await;
     let claims = claims.during(|| "list persistentvolumeclaims".to_owned())?;
-    let brokers = cluster.status.iter().flat_map(|status| &status.brokers);
-    let last = brokers
-        .filter_map(|broker| names::group_of(&broker.pod))
-        .max();
-    Ok((claims.items.iter()).any(|claim| names::group_of(&claim.name_any()) > last))
+    let groups = cluster.status.as_ref().map_or(0, |s| s.broker_groups.len());
+    let is_removed = |group: i32| usize::try_from(group).is_ok_and(|group| group >= groups);
+    Ok((claims.items.iter())
+        .any(|claim| names::group_of(&claim.name_any()).is_some_and(is_removed)))
 }
 
 /// Deletes what lost its object: in the brokers first, because a broker that still has a topic

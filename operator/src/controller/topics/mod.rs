@@ -26,9 +26,10 @@ use kube::runtime::reflector::ObjectRef;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Resource, ResourceExt};
 use operator_core::api::{
-    BrokerStatusRole, MetadataResourceStatus, RocketCluster, RocketClusterStatus,
-    RocketConsumerGroup, RocketTopic, RocketUser,
+    MetadataResourceStatus, RocketCluster, RocketClusterStatus, RocketConsumerGroup, RocketTopic,
+    RocketUser,
 };
+use operator_core::status::{HIBERNATED, PAUSED};
 use operator_core::topics::{
     self, DesiredMetadata, MetadataCustomResource, MetadataReconcileBlocker,
 };
@@ -237,8 +238,11 @@ async fn report_blocked<K: KubeMetadataResource>(
 ) -> Result<(), Error> {
     let (mut statuses, time) = (Vec::new(), now());
     for object in objects {
-        let observed = object.status.as_ref().map(|s| s.observed_generation);
-        if observed != Some(object.generation) || ![PAUSED, HIBERNATED].contains(&held.reason) {
+        let is_settled = object.status.as_ref().is_some_and(|status| {
+            status.observed_generation == object.generation
+                && (status.is_ready() || status.stalled().is_some())
+        });
+        if !is_settled || !held.is_stopped_by_user() {
             statuses.push((object, topics::blocked_status(object, held, &time)));
         }
     }
@@ -312,10 +316,6 @@ impl KubeMetadataResource for RocketTopic {}
 impl KubeMetadataResource for RocketConsumerGroup {}
 impl KubeMetadataResource for RocketUser {}
 
-/// Reasons of a condition while the user has stopped the cluster.
-const PAUSED: &str = "Paused";
-const HIBERNATED: &str = "Hibernated";
-
 /// Why nothing can be done for a cluster.
 fn blocked_reason(cluster: &RocketCluster) -> Option<MetadataReconcileBlocker> {
     let name = cluster.name_any();
@@ -326,7 +326,7 @@ fn blocked_reason(cluster: &RocketCluster) -> Option<MetadataReconcileBlocker> {
     } else if cluster
         .status
         .iter()
-        .all(|status| status.brokers.is_empty())
+        .all(|status| status.broker_groups.is_empty())
     {
         ("ClusterNotReady", "has no broker yet")
     } else {
@@ -340,17 +340,13 @@ fn blocked_reason(cluster: &RocketCluster) -> Option<MetadataReconcileBlocker> {
 
 /// The address of the master of each broker group, or why there is none.
 fn masters(status: &RocketClusterStatus) -> BTreeMap<&str, Result<&str, String>> {
-    let mut masters = BTreeMap::new();
-    for broker in &status.brokers {
-        let master = masters
-            .entry(broker.name.as_str())
-            .or_insert_with(|| Err(format!("{} has no master that is ready", broker.name)));
-        let leads = broker.role == Some(BrokerStatusRole::Master) && broker.ready;
-        if let Some(address) = broker.address.as_deref().filter(|_| leads) {
-            *master = Ok(address);
-        }
-    }
-    masters
+    let groups = status.broker_groups.iter();
+    let masters = groups.map(|group| {
+        let missing = || format!("{} has no master that is ready", group.name);
+        let address = group.master_address.as_deref().ok_or_else(missing);
+        (group.name.as_str(), address)
+    });
+    masters.collect()
 }
 
 /// Writes the statuses that have changed, several at a time.

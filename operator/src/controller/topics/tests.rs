@@ -183,10 +183,9 @@ fn setup() -> (
 ) {
     let fake = FakeKube::default();
     fake.user_applies("demo", json!({"mode": "multi-master"}));
-    let broker = |name: &str, address: &str| json!({"name": name, "pod": format!("demo-{name}-0"), "role": "Master", "address": address, "ready": true, "registered": true, "upToDate": true});
-    let brokers = json!([broker("broker-0", "a"), broker("broker-1", "b")]);
+    let groups = json!([{"name": "broker-0", "masterAddress": "a"}, {"name": "broker-1", "masterAddress": "b"}]);
     fake.edit("rocketclusters", "demo", |o| {
-        o["status"]["brokers"] = brokers
+        o["status"]["brokerGroups"] = groups
     });
     let memory = Arc::new(FakeMetadataAdmin::default());
     let shared = shared(&fake, &memory);
@@ -249,14 +248,20 @@ async fn a_deleted_user_does_not_return_with_a_group() {
     fake.insert("persistentvolumeclaims", claim);
     let mut removed = Value::Null;
     fake.edit("rocketclusters", "demo", |o| {
-        removed = o["status"]["brokers"].as_array_mut().unwrap().remove(1);
+        removed = o["status"]["brokerGroups"]
+            .as_array_mut()
+            .unwrap()
+            .remove(1);
     });
     fake.remove("rocketusers", "app");
     reconcile_once(&fake, &shared).await.unwrap();
     let has_user = |broker: &str| memory.has(broker).contains(&"app=null".to_owned());
     assert!(!has_user("a") && has_user("b"));
     fake.edit("rocketclusters", "demo", |o| {
-        o["status"]["brokers"].as_array_mut().unwrap().push(removed);
+        o["status"]["brokerGroups"]
+            .as_array_mut()
+            .unwrap()
+            .push(removed);
     });
     reconcile_once(&fake, &shared).await.unwrap();
     assert!(!has_user("b"));
@@ -429,6 +434,9 @@ async fn a_paused_cluster_changes_no_topic() {
     apply(&fake, "rockettopics", "orders", json!({"cluster": "demo"}));
     reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(ready(&fake, "rockettopics", "orders"), "False Paused");
+    // Otherwise `helm upgrade --wait` would wait until its timeout.
+    let status = fake.get("rockettopics", "orders").unwrap()["status"].take();
+    assert_eq!(status["conditions"][1]["type"], "Stalled");
     assert!(memory.writes.lock().unwrap().is_empty());
 }
 

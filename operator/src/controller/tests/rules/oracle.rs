@@ -254,14 +254,16 @@ impl History {
         {
             return Data.broken(lost);
         }
-        let ready = self.condition("Ready");
-        // A rolling restart keeps `Ready`, also where the mode interrupts sends for it.
-        if has_succeeded
-            && ready["status"] == "True"
-            && ready["reason"] != "Rolling"
-            && (before.writable.is_empty() || !before.has_name_server)
-        {
-            return TrueStatus.broken("the cluster is ready, and no send works");
+        for kind in ["Ready", "Available"] {
+            let condition = self.condition(kind);
+            // A hibernated cluster is as its spec says.
+            if has_succeeded
+                && condition["status"] == "True"
+                && condition["reason"] != "Hibernated"
+                && (before.writable.is_empty() || !before.has_name_server)
+            {
+                return TrueStatus.broken(format!("the cluster is {kind}, and no send works"));
+            }
         }
         self.check_new_queues(before, after)?;
         self.check_owned_claims()?;

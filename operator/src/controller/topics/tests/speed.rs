@@ -216,7 +216,7 @@ async fn a_failed_status_write_and_a_change_of_the_cluster_are_made_up_for() {
     reconcile_once(fake, &operator.shared).await.unwrap_err();
     assert_eq!(operator.reconcile(Duration::ZERO).await.api_writes, 1);
     fake.edit("rocketclusters", "demo", |o| {
-        o["status"]["brokers"][1]["address"] = json!("c");
+        o["status"]["brokerGroups"][1]["masterAddress"] = json!("c");
     });
     operator.reconcile(Duration::ZERO).await;
     assert_eq!(operator.brokers.has("c").len(), 3);

@@ -1,0 +1,70 @@
+//! Chooses the rows that stay when a list of the status would exceed its bound. The choice depends
+//! on nothing that changes in a healthy cluster.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use crate::api::{
+    ClusterWaitStatus, MAX_BROKER_ROWS, MAX_STATUS_ROWS, MigrationStatus, MigrationStep,
+    RocketClusterStatus,
+};
+use crate::plan::ObservedCluster;
+
+/// The rows of `status.waiting` that are reserved for the next step and for the console.
+const OTHER_WAITS: usize = 2;
+
+/// Keeps the brokers of whole groups: first of those with a broker that is not ready, then with one
+/// that is outdated, then of those with the latest elections, which are yet to be sent as events.
+pub(super) fn truncate_brokers(status: &mut RocketClusterStatus) {
+    if status.brokers.len() <= MAX_BROKER_ROWS {
+        return;
+    }
+    let rows = status.brokers.chunk_by(|a, b| a.name == b.name);
+    let mut groups = Vec::from_iter(status.broker_groups.iter_mut().zip(rows));
+    groups.sort_by_cached_key(|(group, rows)| {
+        (
+            rows.iter().all(|row| row.ready),
+            rows.iter().all(|row| row.up_to_date),
+            Reverse(group.last_election.as_ref().map(|election| election.time.0)),
+        )
+    });
+    let (mut total, mut listed) = (0, BTreeSet::new());
+    for (group, rows) in groups {
+        total += rows.len();
+        if total <= MAX_BROKER_ROWS {
+            listed.insert(group.name.clone());
+        } else {
+            group.in_sync_set.clear();
+            group.last_election = None;
+        }
+    }
+    status.brokers.retain(|row| listed.contains(&row.name));
+}
+
+/// Keeps the waits for pods that do not run, because lost volumes are found among them, and then
+/// the oldest, so that no wait loses its start to a newer one.
+pub(super) fn truncate_pod_waits(waits: &mut Vec<ClusterWaitStatus>, observed: &ObservedCluster) {
+    let bound = MAX_STATUS_ROWS - OTHER_WAITS;
+    if waits.len() > bound {
+        waits.sort_by_cached_key(|wait| {
+            let runs = observed
+                .pod(&wait.r#for)
+                .is_some_and(|pod| pod.ip.is_some());
+            (runs, wait.since.0)
+        });
+        waits.truncate(bound);
+    }
+}
+
+/// Keeps the groups that have most left to do.
+pub(super) fn truncate_migration(rows: &mut Vec<MigrationStatus>) {
+    if rows.len() > MAX_STATUS_ROWS {
+        rows.sort_by_key(|row| match row.step {
+            MigrationStep::TakingOver => 0,
+            MigrationStep::Copying => 1,
+            MigrationStep::InSync => 2,
+            MigrationStep::TakenOver => 3,
+        });
+        rows.truncate(MAX_STATUS_ROWS);
+    }
+}

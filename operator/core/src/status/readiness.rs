@@ -1,0 +1,213 @@
+//! The conditions `Ready`, `Reconciling` and `Stalled`, by which scripts and deployment tools see
+//! whether a change is done. `Stalled` fails such a wait at once, so a wait that is merely long is
+//! no reason for it.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+
+use super::availability::NO_WRITABLE_BROKER;
+use super::{
+    ConditionUpdate, HIBERNATED, LONG_WAIT_SECONDS, PAUSED, READY, ROLLING, STALLED,
+    elapsed_seconds, find, list, may_be_delivered, plural, reconciling, scale_in,
+};
+use crate::api::{ClusterWaitStatus, MigrationStep, RocketClusterStatus};
+use crate::build::{ClusterComponent, PERMISSION, allows_writes};
+use crate::plan::group::ObservedBrokerGroup;
+use crate::plan::{
+    DesiredPod, ObservedCluster, ObservedPod, QUORUM_AT_RISK, REBUILD_REFUSED, ReconcilePlan,
+    RejectedSpecChange, parallel_restart,
+};
+
+const NAME_SERVERS_NOT_READY: &str = "NameServersNotReady";
+const BROKERS_NOT_REGISTERED: &str = "BrokersNotRegistered";
+
+/// Whether this condition `Ready` is about servers that are missing outside of a planned restart.
+pub fn is_outage(ready: &Condition) -> bool {
+    [NAME_SERVERS_NOT_READY, BROKERS_NOT_REGISTERED].contains(&ready.reason.as_str())
+}
+
+/// What the conditions are derived from.
+pub(super) struct ReadinessInput<'a> {
+    pub plan: &'a ReconcilePlan,
+    pub observed: &'a ObservedCluster,
+    pub groups: &'a [ObservedBrokerGroup],
+    /// The unhealthy pods, each with the reason.
+    pub unwell: &'a [(&'a DesiredPod, String)],
+    pub waiting: &'a [ClusterWaitStatus],
+    pub console: Option<&'a ClusterWaitStatus>,
+    pub progressing: &'a ConditionUpdate,
+    pub scale_in_problem: Option<&'a (&'static str, String)>,
+    /// A rolling restart goes on.
+    pub rolls: bool,
+    pub previous: Option<&'a RocketClusterStatus>,
+    pub now: &'a Time,
+}
+
+pub(super) struct ReadinessVerdict {
+    pub ready: ConditionUpdate,
+    /// `Reconciling` or `Stalled`, unless the cluster is ready.
+    pub why_not: Option<ConditionUpdate>,
+    pub applied_spec_hash: Option<String>,
+}
+
+fn not_ready(reason: &str, message: impl Into<String>) -> ConditionUpdate {
+    ConditionUpdate::new(READY, false, reason, message)
+}
+
+impl ReadinessInput<'_> {
+    pub(super) fn verdict(&self) -> ReadinessVerdict {
+        let cluster = &self.plan.cluster;
+        let stalled = self.stalled();
+        let ready = (self.migrating())
+            .or_else(|| self.unhealthy())
+            .or_else(|| (stalled.as_ref()).map(|why| not_ready(&why.reason, &why.message)))
+            .or_else(|| self.unfinished())
+            .unwrap_or_else(|| self.ready());
+        let applied_spec_hash = if ready.status {
+            Some(&cluster.spec_hash)
+        } else {
+            // Once another spec has changed the cluster, the last one is no longer applied.
+            (self.applied_spec_hash()).filter(|hash| cluster.paused || **hash == cluster.spec_hash)
+        };
+        ReadinessVerdict {
+            why_not: stalled.or_else(|| reconciling(&ready)),
+            applied_spec_hash: applied_spec_hash.cloned(),
+            ready,
+        }
+    }
+
+    fn applied_spec_hash(&self) -> Option<&String> {
+        self.previous?.applied_spec_hash.as_ref()
+    }
+
+    /// The changes of the spec that are not carried out.
+    fn refusals(&self) -> impl Iterator<Item = &RejectedSpecChange> {
+        // A request for one pod says nothing about the spec.
+        (self.plan.refusals.iter()).filter(|refusal| refusal.reason != REBUILD_REFUSED)
+    }
+
+    fn stalled(&self) -> Option<ConditionUpdate> {
+        let stalled = |reason, message: &str| ConditionUpdate::new(STALLED, true, reason, message);
+        let (plan, cluster) = (self.plan, &self.plan.cluster);
+        // A member of a dledger group may come back.
+        let refused = self.refusals().find(|refusal| {
+            refusal.reason != QUORUM_AT_RISK
+                && !may_be_delivered(refusal.reason, self.previous, self.now)
+        });
+        if let Some(refused) = refused {
+            return Some(stalled(refused.reason, &refused.message));
+        }
+        if cluster.paused {
+            let has_work = self.applied_spec_hash() != Some(&cluster.spec_hash)
+                || !plan.outdated.is_empty()
+                || !self.is_in_time()
+                || self.unwell.is_empty() && self.is_closed();
+            let message = "the cluster is not as its spec says, and the operator changes nothing until spec.paused is false";
+            return has_work.then(|| stalled(PAUSED, message));
+        }
+        if let Some((scale_in::BLOCKED, message)) = self.scale_in_problem {
+            return Some(stalled(scale_in::BLOCKED, message));
+        }
+        let is_done = self.unwell.is_empty() && plan.is_converged() && plan.configure.is_empty();
+        let message = "no master takes messages: all are fenced (spec.broker.fenced) or read-only (brokerPermission)";
+        let broker = &cluster.broker;
+        let is_asked = !broker.fenced.is_empty() || !allows_writes(broker.config.get(PERMISSION));
+        (is_done && is_asked && self.is_closed()).then(|| stalled(NO_WRITABLE_BROKER, message))
+    }
+
+    /// Whether no group takes messages, other than because of hibernation or a migration.
+    fn is_closed(&self) -> bool {
+        !self.plan.cluster.hibernated
+            && !self.follows_source()
+            && !self.groups.iter().any(|g| g.takes_messages(self.observed))
+    }
+
+    fn follows_source(&self) -> bool {
+        let broker = &self.plan.cluster.broker;
+        (0..broker.groups).any(|group| broker.follows_source(group))
+    }
+
+    fn is_in_time(&self) -> bool {
+        (self.waiting.iter()).all(|wait| elapsed_seconds(wait, self.now) < LONG_WAIT_SECONDS)
+    }
+
+    /// Groups that are still copying from their old masters, or taking over.
+    fn migrating(&self) -> Option<ConditionUpdate> {
+        let moving: Vec<String> = (self.plan.migration.rows.iter())
+            .filter(|row| matches!(row.step, MigrationStep::Copying | MigrationStep::TakingOver))
+            .map(|row| format!("{}: {}", row.name, row.message))
+            .collect();
+        (!moving.is_empty()).then(|| not_ready("Migrating", list(&moving)))
+    }
+
+    fn unhealthy(&self) -> Option<ConditionUpdate> {
+        let problems = Vec::from_iter(self.unwell.iter().map(|(_, why)| why.clone()));
+        let mut components = self.unwell.iter().map(|(pod, _)| pod.component);
+        let problems = (!problems.is_empty()).then(|| list(&problems))?;
+        Some(if self.is_planned() {
+            not_ready(ROLLING, format!("a rolling restart goes on; {problems}"))
+        } else if components.any(|component| component == ClusterComponent::NameServer) {
+            not_ready(NAME_SERVERS_NOT_READY, problems)
+        } else {
+            not_ready(BROKERS_NOT_REGISTERED, problems)
+        })
+    }
+
+    /// Whether the unhealthy pods are what a planned restart causes: no more pods are away than
+    /// restart together. Others may be not ready for a moment, because they have no master or no
+    /// name server.
+    fn is_planned(&self) -> bool {
+        let pods = || self.unwell.iter().map(|(w, _)| self.observed.pod(&w.pod));
+        let is_away = |pod: &Option<&ObservedPod>| {
+            pod.is_none_or(|pod| pod.terminating || pod.server.is_none())
+        };
+        let at_once = parallel_restart::max_unavailable_groups(&self.plan.cluster);
+        self.rolls
+            && find(self.previous, READY).is_some_and(|ready| !is_outage(ready))
+            && pods().filter(is_away).count() <= at_once
+            && pods().flatten().all(|pod| pod.trouble.is_none())
+            && self.is_in_time()
+    }
+
+    /// What is left to do while all servers are healthy.
+    fn unfinished(&self) -> Option<ConditionUpdate> {
+        let progressing = self.progressing;
+        if progressing.status {
+            Some(not_ready(&progressing.reason, &progressing.message))
+        } else if let Some(refused) = self.refusals().next() {
+            Some(not_ready(refused.reason, &refused.message))
+        } else if !self.plan.cluster.paused && !self.plan.is_converged() {
+            Some(not_ready("Scaling", "broker groups are being changed"))
+        } else if self.is_closed() {
+            Some(not_ready(
+                NO_WRITABLE_BROKER,
+                "no master takes messages yet",
+            ))
+        } else {
+            (self.console).map(|wait| not_ready("ConsoleNotReady", &wait.message))
+        }
+    }
+
+    fn ready(&self) -> ConditionUpdate {
+        let cluster = &self.plan.cluster;
+        let (reason, message) = if cluster.hibernated {
+            (HIBERNATED, "no pod runs, and all volumes stay".to_owned())
+        } else if cluster.paused {
+            (
+                PAUSED,
+                "all servers are ready, and the operator changes nothing".to_owned(),
+            )
+        } else if self.follows_source() {
+            let message =
+                "groups follow their old masters until spec.broker.migration.takeOver names them";
+            ("Following", message.to_owned())
+        } else {
+            let name_servers = usize::try_from(cluster.name_server.replicas).unwrap_or(0);
+            let name_servers = plural(name_servers, "name server");
+            let brokers: usize = self.groups.iter().map(|group| group.brokers.len()).sum();
+            let message =
+                format!("{name_servers}, {brokers} of {brokers} brokers registered and ready");
+            ("AllRegistered", message)
+        };
+        ConditionUpdate::new(READY, true, reason, message)
+    }
+}
