@@ -661,7 +661,6 @@ impl FakeKubeState {
                 id,
                 term: group.term,
                 peers: peers.collect(),
-                ..ObservedRaftMember::default()
             });
         }
         match file.get("brokerRole").map(String::as_str) {
