@@ -488,7 +488,7 @@ impl RemotingClusterAdmin {
             values: config
                 .values
                 .into_iter()
-                .filter(|(key, _)| keys::is_dynamic(key))
+                .filter(|(key, _)| keys::is_dynamic(key) || key == "brokerRole")
                 .collect(),
             replication,
             backups: backups.unwrap_or_default(),

@@ -4,8 +4,8 @@
 use super::{AVAILABLE, ConditionUpdate, HIBERNATED, list};
 use crate::api::BrokerStatusRole;
 use crate::build::{ClusterComponent, PERMISSION, allows_writes};
-use crate::plan::group::ObservedBrokerGroup;
-use crate::plan::{DesiredPod, ObservedCluster, ReconcilePlan, check_healthy};
+use crate::plan::group::{ObservedBrokerGroup, ObservedRaftGroup};
+use crate::plan::{DesiredPod, ObservedCluster, ReconcilePlan, ReplicationStatus, check_healthy};
 
 /// Reason of `Available` and `Ready`.
 pub(super) const NO_WRITABLE_BROKER: &str = "NoWritableBroker";
@@ -63,7 +63,18 @@ fn serves(plan: &ReconcilePlan, observed: &ObservedCluster, group: &ObservedBrok
     // An elected master hands over before it stops.
     let stops = !plan.cluster.elects_master(group.group)
         && (pod.terminating || is_restarted(plan, &pod.name));
+    // A leader that has lost its majority needs a moment to notice.
+    let lacks_majority = (group.elected.as_ref())
+        .is_some_and(|raft| raft.active.len() < ObservedRaftGroup::quorum(raft.voters.len()));
+    // After a change of the mode, a master keeps its role until it restarts.
+    let waits_for_slave = server
+        .values
+        .get("brokerRole")
+        .is_some_and(|role| role == "SYNC_MASTER")
+        && matches!(&server.replication, ReplicationStatus::Master { slaves, .. } if slaves.is_empty());
     pod.ready
+        && !lacks_majority
+        && !waits_for_slave
         && is_in_routes
         && !stops
         && !group.lacks_copies
