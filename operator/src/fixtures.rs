@@ -71,6 +71,8 @@ pub(crate) struct FakeKubeState {
     behind: BTreeMap<String, u32>,
     /// Additional lag that a slave reports, in bytes.
     pub(crate) lag: BTreeMap<String, i64>,
+    /// Bytes that producers have added to every log.
+    pub(crate) appended: i64,
     /// Pods that have been ready and are still wanted.
     known: BTreeSet<String>,
     /// The highest number of pods of one broker group that were restarting at the same time.
@@ -296,7 +298,11 @@ impl FakeKube {
             .retain(|_, why| why != bad_changes::OVER_QUOTA);
         let (mut wanted, mut away, mut keep) = (0, 0, BTreeSet::new());
         for (key, mut set) in sets {
-            let revision = config_hash(&serde_json::to_vec(&set["spec"]["template"]).unwrap());
+            let is_seen = set["status"]["observedGeneration"] == set["metadata"]["generation"];
+            let revision = match set["status"]["updateRevision"].as_str() {
+                Some(revision) if is_seen => revision.to_owned(),
+                _ => config_hash(&serde_json::to_vec(&set["spec"]["template"]).unwrap()),
+            };
             let replicas = set["spec"]["replicas"].as_i64().unwrap();
             let status = json!({"replicas": replicas, "observedGeneration": set["metadata"]["generation"], "updateRevision": revision});
             if set["status"] != status {
@@ -495,23 +501,35 @@ impl FakeKubeState {
     }
 
     /// The file with which a pod started, if its process runs.
-    fn running(&self, pod: &str) -> Option<BTreeMap<String, String>> {
-        let pod = self.objects.get(&key("pods", pod))?;
-        let annotations = &pod["metadata"]["annotations"];
+    fn running_file(&self, pod: &str) -> Option<&str> {
+        let annotations = &self.objects.get(&key("pods", pod))?["metadata"]["annotations"];
         (annotations["alive"] == "yes")
-            .then(|| pairs(annotations["started-with"].as_str().unwrap_or_default()))
+            .then(|| annotations["started-with"].as_str().unwrap_or_default())
+    }
+
+    fn is_running(&self, pod: &str) -> bool {
+        self.running_file(pod).is_some()
+    }
+
+    /// The value of a key in that file.
+    fn running_value(&self, pod: &str, key: &str) -> Option<&str> {
+        let mut lines = self.running_file(pod)?.lines();
+        lines.find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
+    }
+
+    fn started_with(&self, pod: &str, key: &str) -> bool {
+        self.running_value(pod, key).is_some()
     }
 
     fn is_dledger(&self, pod: &str) -> bool {
-        let file = self.running(pod).unwrap_or_default();
-        file.contains_key("enableDLegerCommitLog")
+        self.started_with(pod, "enableDLegerCommitLog")
     }
 
     /// Brings a running process closer to the end of its master's log. Returns whether it is ready.
     fn advance(&mut self, pod: &str) -> bool {
-        let Some(file) = self.running(pod) else {
+        if !self.is_running(pod) {
             return !self.behind.contains_key(pod) || !pod.contains("broker");
-        };
+        }
         if let Some(ticks) = self.behind.get_mut(pod) {
             *ticks = ticks.saturating_sub(1);
             if *ticks > 0 {
@@ -524,7 +542,7 @@ impl FakeKubeState {
             return member.report.activity != ReplicaActivityInEpoch::Waiting
                 && in_sync.contains(&member.report.id);
         }
-        if !file.contains_key("enableDLegerCommitLog") {
+        if !self.is_dledger(pod) {
             return true;
         }
         let (set, ordinal) = split_pod_name(pod);
@@ -538,7 +556,7 @@ impl FakeKubeState {
         let group = self.elected.get(set).cloned().unwrap_or_default();
         let there = |id: &&String| {
             let pod = format!("{set}-{}", id.trim_start_matches('n'));
-            self.running(&pod).is_some() && !self.behind.contains_key(&pod)
+            self.is_running(&pod) && !self.behind.contains_key(&pod)
         };
         group
             .members
@@ -560,10 +578,10 @@ impl FakeKubeState {
             .collect();
         for pod in &pods {
             let (set, _) = split_pod_name(pod);
-            let file = self.running(pod).unwrap_or_default();
+            let peers = self.running_value(pod, "dLegerPeers").unwrap().to_owned();
             let group = self.elected.entry(set).or_default();
             if group.members.is_empty() {
-                let peers = file["dLegerPeers"].split(';');
+                let peers = peers.split(';');
                 group.members = peers
                     .map(|peer| (peer.split_once('-').unwrap().0.to_owned(), true))
                     .collect();
@@ -579,7 +597,7 @@ impl FakeKubeState {
                 .collect();
             for id in learners {
                 let pod = format!("{set}-{}", id.trim_start_matches('n'));
-                if self.running(&pod).is_some() && !self.behind.contains_key(&pod) {
+                if self.is_running(&pod) && !self.behind.contains_key(&pod) {
                     self.elected.get_mut(&set).unwrap().members.insert(id, true);
                 }
             }
@@ -623,11 +641,7 @@ impl FakeKubeState {
                 .iter()
                 .filter(|p| split_pod_name(p).0 == set && !p.ends_with("-0"));
             let bare = slaves.count() == 0;
-            let master = self.running(&format!("{set}-0")).unwrap_or_default();
-            if bare
-                && master
-                    .get("brokerRole")
-                    .is_some_and(|role| role == "SYNC_MASTER")
+            if bare && self.running_value(&format!("{set}-0"), "brokerRole") == Some("SYNC_MASTER")
             {
                 self.violations.push(format!(
                     "{pod} was removed while {set}-0 waited for its copies"
@@ -653,7 +667,6 @@ impl FakeKubeState {
     }
 
     fn replication(&self, pod: &str) -> ReplicationStatus {
-        let file = self.running(pod).unwrap_or_default();
         let (set, ordinal) = split_pod_name(pod);
         if let Some(member) = self.member_status(pod) {
             return ReplicationStatus::Failover(Box::new(member));
@@ -677,12 +690,11 @@ impl FakeKubeState {
                 id,
                 term: group.term,
                 peers: peers.collect(),
-                ..ObservedRaftMember::default()
             });
         }
-        match file.get("brokerRole").map(String::as_str) {
+        match self.running_value(pod, "brokerRole") {
             Some("SLAVE") => ReplicationStatus::Slave {
-                end: LOG_END - lag_of(pod),
+                end: LOG_END + self.appended - lag_of(pod),
             },
             Some(_) => {
                 let slaves = self.objects.iter().filter(|((plural, _, name), object)| {
@@ -692,7 +704,7 @@ impl FakeKubeState {
                         && is_ready(object)
                 });
                 ReplicationStatus::Master {
-                    end: LOG_END,
+                    end: LOG_END + self.appended,
                     slaves: slaves
                         .map(|(_, object)| ObservedSlave {
                             ip: object["status"]["podIP"].as_str().unwrap().to_owned(),
@@ -1150,7 +1162,7 @@ impl ClusterAdmin for FakeKube {
         targets
             .filter(|(name, _)| !state.silent.contains(name))
             .filter_map(|(name, registered)| {
-                state.running(&name)?;
+                state.running_file(&name)?;
                 let pod = state.objects.get(&key("pods", &name))?;
                 let file = pod["metadata"]["annotations"]["started-with"].as_str()?;
                 let replication = state.replication(&name);

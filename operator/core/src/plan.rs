@@ -20,6 +20,7 @@ pub mod migration;
 mod observed;
 pub(crate) mod parallel_restart;
 mod rebuild;
+mod refusal;
 mod resize;
 mod retention;
 mod rollback;
@@ -44,18 +45,16 @@ pub use observed::{
     ObservedPod, ObservedRaftMember, ObservedRaftPeer, ObservedServerStatus, ObservedSlave,
     PodRestartUrgency, ReplicationStatus, RestoreDrillResult,
 };
-pub use rebuild::REBUILD_REFUSED;
 pub(crate) use rebuild::stranded_remedy;
-pub use resize::QUORUM_AT_RISK;
+pub use refusal::{RefusalReason, RejectedSpecChange};
 pub use retention::ClaimUpdate;
-pub use rollback::{ROLLBACK_REFUSED, ROLLED_BACK};
-pub use security::{SECRET_NOT_USABLE, effective_security};
+pub use security::effective_security;
 pub use send_check::required_send_checks;
 pub use terminating_claims::postpone_stops;
 pub use update::settings_version;
 pub use waiting::{WaitReason, Waits};
 
-use self::group::{MAX_LAG_BYTES, ObservedBrokerGroup, describe_lag};
+use self::group::{MAX_LAG_BYTES, ObservedBrokerGroup};
 use self::rolling_restart::{RollingRestartPlan, plan_rolling_restart};
 use self::scaling::ScalingPlan;
 use crate::api::{BrokerStatusRole, ClusterMode};
@@ -221,14 +220,6 @@ pub struct OutdatedPod {
     pub why: String,
 }
 
-/// A requested change that is refused.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RejectedSpecChange {
-    /// The reason of the condition.
-    pub reason: &'static str,
-    pub message: String,
-}
-
 /// A pod that should exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredPod {
@@ -327,7 +318,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
             .unusable_tls_secret
             .iter()
             .map(|why| RejectedSpecChange {
-                reason: SECRET_NOT_USABLE,
+                reason: RefusalReason::SecretNotUsable,
                 message: why.clone(),
             }),
     );
@@ -455,7 +446,7 @@ fn reject_dledger_switch(
         ports().unwrap_or(false)
     })?;
     Some(RejectedSpecChange {
-        reason: "ModeChangeRefused",
+        reason: RefusalReason::ModeChangeRefused,
         message: format!(
             "{} runs {} dledger: to and from dledger there is no change in place, because the log formats differ: make a second cluster and migrate",
             other.metadata.name.as_deref().unwrap_or_default(),
@@ -515,7 +506,7 @@ fn keep_claims(
                 });
             } else if bytes < now {
                 refusals.push(RejectedSpecChange {
-                    reason: "VolumeCannotShrink",
+                    reason: RefusalReason::VolumeCannotShrink,
                     message: format!("the volumes of {name} have {from} and {to} are asked for: a volume cannot shrink; set storage.size to {from} or more"),
                 });
             }
@@ -707,9 +698,9 @@ fn check_in_sync(
             .because(format!("{name} does not vote in {} yet", group.name));
     }
     match (broker.in_sync, broker.lag_bytes) {
-        (Some(false), Some(lag)) if lag > MAX_LAG_BYTES => PodAvailability::Behind.because(
-            format!("{name} has not caught up: it is {}", describe_lag(lag)),
-        ),
+        (Some(false), Some(lag)) if lag > MAX_LAG_BYTES => {
+            PodAvailability::Behind.because(format!("{name} has not caught up"))
+        }
         (Some(false), _) => PodAvailability::Behind.because(format!(
             "{name} does not follow {}",
             group.master.as_deref().unwrap_or("its master")

@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 
 use config::properties::config_hash;
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{ConfigMap, PodTemplateSpec, ResourceRequirements};
+use k8s_openapi::api::core::v1::{ConfigMap, Container, PodTemplateSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
 use crate::api::PodOverrides;
+use crate::names::{BACKUP, RESTORE};
 use crate::validate::{BrokerGroupCloseReason, FailoverStage, MigrationStage};
 
 /// The annotation with a [`StatefulSetRecord`].
@@ -106,6 +107,31 @@ impl AppliedPodSettings {
         let pod = self.template.spec.as_ref()?;
         pod.containers.first()?.image.as_deref()
     }
+
+    /// The image of the containers that make or restore backups, if there are any.
+    pub(crate) fn tools_image(&self) -> Option<&str> {
+        let pod = self.template.spec.as_ref()?;
+        let mut all = (pod.containers.iter()).chain(pod.init_containers.iter().flatten());
+        all.find(|container| is_tool(container))?.image.as_deref()
+    }
+
+    /// Takes over the images of our own containers.
+    pub(crate) fn set_images(&mut self, other: &Self) {
+        let pod = self.template.spec.get_or_insert_default();
+        if let Some(server) = pod.containers.first_mut() {
+            server.image = other.image().map(str::to_owned);
+        }
+        let all = (pod.containers.iter_mut()).chain(pod.init_containers.iter_mut().flatten());
+        if let Some(image) = other.tools_image() {
+            for container in all.filter(|container| is_tool(container)) {
+                container.image = Some(image.to_owned());
+            }
+        }
+    }
+}
+
+fn is_tool(container: &Container) -> bool {
+    [BACKUP, RESTORE].contains(&container.name.as_str())
 }
 
 /// The value of [`AppliedPodSettings::config_hashes`] for these files.

@@ -8,7 +8,7 @@ use operator_core::build::{BROKER_PORT, NAME_SERVER_PORT};
 use operator_core::plan::migration::SourceConfigUpdate;
 use operator_core::plan::{
     BrokerConfigUpdate, ObservedCluster, PlannedMembershipChange, PlannedMembershipStep,
-    ReconcilePlan, RejectedSpecChange, WaitReason, Waits,
+    ReconcilePlan, RefusalReason, RejectedSpecChange, WaitReason, Waits,
 };
 use operator_core::ports::host_port;
 use operator_core::{access, names};
@@ -163,7 +163,7 @@ impl ReconcilePlanExecutor<'_> {
                     note: format!("the old master {address} runs with {pairs}"),
                 }),
                 Err(e) => report.refusals.push(RejectedSpecChange {
-                    reason: "TakeoverRefused",
+                    reason: RefusalReason::TakeoverRefused,
                     message: format!("the old master {address} does not take {pairs}: {e}"),
                 }),
             }
@@ -188,7 +188,7 @@ impl ReconcilePlanExecutor<'_> {
                     });
                 }
                 Err(e) => report.refusals.push(RejectedSpecChange {
-                    reason: "ConfigRefused",
+                    reason: RefusalReason::ConfigRefused,
                     message: format!("spec.broker.config: {pod} does not take {pairs}: {e}"),
                 }),
             }

@@ -20,7 +20,7 @@ use kube::{Api, Resource, ResourceExt};
 use operator_core::api::{RocketCluster, SecurityEnforcementMode};
 use operator_core::build::DesiredKubeObjects;
 use operator_core::names;
-use operator_core::plan::{ObservedCluster, PodRestart, RejectedSpecChange};
+use operator_core::plan::{ObservedCluster, PodRestart, RefusalReason, RejectedSpecChange};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -129,7 +129,7 @@ async fn apply_optional<K: ManagedResource>(
             message.push_str(". Remedy: free the port, or choose another spec.access.firstPort");
         }
         refusals.push(RejectedSpecChange {
-            reason: "ObjectRefused",
+            reason: RefusalReason::ObjectRefused,
             message,
         });
     }

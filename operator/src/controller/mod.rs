@@ -41,8 +41,8 @@ use operator_core::api::RocketCluster;
 use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY, MANAGED_BY};
 use operator_core::plan::lending::lend_services;
 use operator_core::plan::{
-    DisruptivePlanStep, ObservedCluster, ReconcilePlan, RejectedSpecChange, WaitReason, plan,
-    revision_pending_message,
+    DisruptivePlanStep, ObservedCluster, ReconcilePlan, RefusalReason, RejectedSpecChange,
+    WaitReason, plan, revision_pending_message,
 };
 use operator_core::status::reports_rolling;
 use operator_core::validate::{ValidatedClusterSpec, validate};
@@ -439,7 +439,7 @@ async fn execute(
     // for Ingresses do.
     match apply::console(context, cluster, &plan.objects, seen).await {
         Err(error) if error.is_permanent() => done.refusals.push(RejectedSpecChange {
-            reason: "ConsoleRefused",
+            reason: RefusalReason::ConsoleRefused,
             message: error.to_string(),
         }),
         applied => applied?,

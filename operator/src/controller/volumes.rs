@@ -17,8 +17,8 @@ use operator_core::api::RocketCluster;
 use operator_core::build::{ANNOTATION_RELEASED, CLAIM, ClusterComponent, LABEL_CLUSTER};
 use operator_core::plan::group::ObservedBrokerGroup;
 use operator_core::plan::{
-    ClaimUpdate, ObservedCluster, PodRestart, ReconcilePlan, RejectedSpecChange, VolumeExpansion,
-    desired_pods, requested_size,
+    ClaimUpdate, ObservedCluster, PodRestart, ReconcilePlan, RefusalReason, RejectedSpecChange,
+    VolumeExpansion, desired_pods, requested_size,
 };
 use operator_core::validate::size_bytes;
 use serde_json::{Value, json};
@@ -137,7 +137,7 @@ async fn patch_claim(
     };
     match patched.during(|| format!("{verb} {name}")) {
         Err(error) if error.is_permanent() => Ok(Some(RejectedSpecChange {
-            reason: "ObjectRefused",
+            reason: RefusalReason::ObjectRefused,
             message: format!("{error}. Remedy: {remedy}"),
         })),
         patched => patched.map(|()| None),
@@ -233,7 +233,7 @@ async fn expand_claim(
             Err(error) if is_not_found(&error) || is_conflict(&error) => {}
             Err(kube::Error::Api(detail)) if matches!(detail.code, 403 | 422) => {
                 return Ok(VolumeExpansionState::Refused(RejectedSpecChange {
-                    reason: "VolumeNotGrown",
+                    reason: RefusalReason::VolumeNotGrown,
                     message: format!(
                         "storage.size: {name} does not get {}: {}; it has {} and stays so until storage.size is one that Kubernetes accepts",
                         step.to, detail.message, step.from

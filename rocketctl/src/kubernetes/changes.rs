@@ -89,13 +89,7 @@ fn ordered_topics(cluster: &str, topics: &[RocketTopic]) -> BTreeMap<String, i32
             spec.message_type,
             Some(MessageType::Fifo | MessageType::Lite)
         ) || spec.cleanup_policy == Some(CleanupPolicy::Compaction);
-        let groups = status
-            .broker_groups
-            .as_ref()?
-            .split_once('/')?
-            .0
-            .parse()
-            .ok()?;
+        let groups = status.ready_broker_groups?;
         let is_own = spec.cluster_ref.name == cluster && !topic.declaration().is_tenant;
         (is_ordered && is_own).then_some((status.name.clone()?, groups))
     };
@@ -217,7 +211,7 @@ mod tests {
         let topic = serde_json::json!({
             "metadata": {"name": "orders"},
             "spec": {"clusterRef": {"name": "demo"}, "messageType": "FIFO"},
-            "status": {"name": "orders", "brokerGroups": "2/2"},
+            "status": {"name": "orders", "readyBrokerGroups": 2},
         });
         let (old, topics) = (
             cluster("{mode: multi-master}"),

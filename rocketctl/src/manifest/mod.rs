@@ -213,8 +213,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
         }
         declared.push(object);
     }
-    let cluster: RocketCluster =
-        api::from_value_strict(&value).map_err(ManifestProblems::one)?;
+    let cluster: RocketCluster = api::from_value_strict(&value).map_err(ManifestProblems::one)?;
     let mut object_problems = Vec::new();
     let topics =
         ManifestTopicsGroupsAndUsers::from_objects(&cluster, &declared, &mut object_problems)?;

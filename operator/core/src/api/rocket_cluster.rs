@@ -59,19 +59,21 @@ pub const MAX_NAME_LENGTH: usize = 41;
         label_selector_path = ".status.selector"
     ),
     printcolumn(name = "Mode", type_ = "string", json_path = ".spec.mode"),
-    printcolumn(name = "Ready", type_ = "string", json_path = ".status.readyBrokers", description = "registered brokers / requested brokers"),
-    printcolumn(name = "NameServers", type_ = "string", json_path = ".status.readyNameServers", description = "ready name servers / requested name servers"),
-    printcolumn(name = "Masters", type_ = "string", json_path = ".status.masters", priority = 1, description = "pods that accept sends"),
-    printcolumn(name = "Terms", type_ = "string", json_path = ".status.terms", priority = 1, description = "election terms of the leaders in dledger, epochs with failover"),
-    printcolumn(name = "InSync", type_ = "string", json_path = ".status.inSync", priority = 1, description = "brokers that have everything their master has"),
-    printcolumn(name = "Status", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].reason", priority = 1),
+    printcolumn(name = "Available", type_ = "string", json_path = ".status.conditions[?(@.type==\"Available\")].status", description = "clients can send and consume"),
+    printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].status", description = "the cluster is as its spec says"),
+    printcolumn(name = "Status", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].reason"),
+    printcolumn(name = "Brokers", type_ = "integer", json_path = ".status.readyBrokers", description = "brokers that are ready and registered"),
+    printcolumn(name = "Desired", type_ = "integer", json_path = ".status.desiredBrokers", description = "brokers that should run"),
+    printcolumn(name = "Up-to-date", type_ = "integer", json_path = ".status.upToDateBrokers", priority = 1, description = "brokers that have the requested settings"),
+    printcolumn(name = "In-sync", type_ = "integer", json_path = ".status.inSyncBrokers", priority = 1, description = "brokers that have everything their master has"),
+    printcolumn(name = "NameServers", type_ = "integer", json_path = ".status.nameServers.ready", priority = 1, description = "name servers that are ready"),
     printcolumn(name = "Address", type_ = "string", json_path = ".status.nameServers.address", priority = 1, description = "name-server address for clients"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("size(self.metadata.name) <= 41").message("metadata.name may have at most 41 characters, so that the names of all objects made from it fit"),
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')").message("metadata.name becomes the name of Services: lower-case letters, digits and '-', beginning with a letter"),
-    validation = Rule::new("!has(self.spec.broker) || !has(self.spec.broker.storage) || !has(oldSelf.spec.broker) || !has(oldSelf.spec.broker.storage) || quantity(self.spec.broker.storage.size).compareTo(quantity(has(self.status) && has(self.status.brokerVolumeSize) ? self.status.brokerVolumeSize : oldSelf.spec.broker.storage.size)) >= 0")
+    validation = Rule::new("!has(self.spec.broker) || !has(self.spec.broker.storage) || !has(oldSelf.spec.broker) || !has(oldSelf.spec.broker.storage) || self.spec.broker.storage.size == oldSelf.spec.broker.storage.size || quantity(self.spec.broker.storage.size).compareTo(quantity(has(self.status) && has(self.status.brokerVolumeSize) ? self.status.brokerVolumeSize : oldSelf.spec.broker.storage.size)) >= 0")
         .message("spec.broker.storage.size: a volume cannot shrink"),
-    validation = Rule::new("!has(self.spec.nameServer) || !has(self.spec.nameServer.storage) || !has(oldSelf.spec.nameServer) || !has(oldSelf.spec.nameServer.storage) || quantity(self.spec.nameServer.storage.size).compareTo(quantity(has(self.status) && has(self.status.nameServerVolumeSize) ? self.status.nameServerVolumeSize : oldSelf.spec.nameServer.storage.size)) >= 0")
+    validation = Rule::new("!has(self.spec.nameServer) || !has(self.spec.nameServer.storage) || !has(oldSelf.spec.nameServer) || !has(oldSelf.spec.nameServer.storage) || self.spec.nameServer.storage.size == oldSelf.spec.nameServer.storage.size || quantity(self.spec.nameServer.storage.size).compareTo(quantity(has(self.status) && has(self.status.nameServerVolumeSize) ? self.status.nameServerVolumeSize : oldSelf.spec.nameServer.storage.size)) >= 0")
         .message("spec.nameServer.storage.size: a volume cannot shrink"),
     validation = Rule::new("(has(self.spec.clusterName) ? self.spec.clusterName : self.metadata.name) == (has(oldSelf.spec.clusterName) ? oldSelf.spec.clusterName : oldSelf.metadata.name)")
         .message("spec.clusterName cannot be changed: clients, tools and the brokers' stores know the cluster by it"),

@@ -18,8 +18,8 @@ use super::group::{ObservedBrokerGroup, ObservedReplica};
 use super::update::build_effective;
 use super::{
     DesiredPod, ObservedCluster, ObservedPod, PlannedMembershipChange, PlannedMembershipStep,
-    PodRestart, RejectedSpecChange, check_healthy, desired_pods, plan_rolling_restart,
-    target_revision,
+    PodRestart, RefusalReason, RejectedSpecChange, check_healthy, desired_pods,
+    plan_rolling_restart, target_revision,
 };
 use crate::api::DataDurability;
 use crate::build::{CONTROLLER_PEERS, ClusterComponent, ENABLE_CONTROLLER_MODE};
@@ -91,7 +91,7 @@ pub(super) fn recall(
     failover.controllers = Some(recorded);
     cluster.name_server.replicas = recorded;
     (failover.is_wanted() && asked != recorded).then(|| RejectedSpecChange {
-        reason: "NameServerChangeRefused",
+        reason: RefusalReason::NameServerChangeRefused,
         message: format!(
             "{recorded} name servers elect the masters, and {asked} are asked for: remove spec.broker.failover, wait until that is done, and add it again"
         ),

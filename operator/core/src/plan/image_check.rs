@@ -5,18 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Container, Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 
 use super::update::build_effective;
-use super::{ObservedCluster, RejectedSpecChange};
-use crate::build::{BACKUP, DesiredKubeObjects, LABEL_GROUP, RESTORE, image_check_pod};
+use super::{ObservedCluster, RefusalReason, RejectedSpecChange};
+use crate::build::{DesiredKubeObjects, LABEL_GROUP, image_check_pod};
 use crate::names;
 use crate::record::AppliedPodSettings;
 use crate::validate::ValidatedClusterSpec;
-
-/// Reason of a condition: a new image cannot be pulled or run.
-const IMAGE_CHECK_FAILED: &str = "ImageCheckFailed";
 
 /// A pod that checks an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +38,7 @@ pub fn image_check_failed(pod: &Pod, why: &str) -> RejectedSpecChange {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let images = Vec::from_iter(containers.filter_map(|c| c.image.as_deref())).join(" and ");
     RejectedSpecChange {
-        reason: IMAGE_CHECK_FAILED,
+        reason: RefusalReason::ImageCheckFailed,
         message: format!(
             "no server gets {images}, because the pod {} cannot check it: {why}. Remedy: correct spec.image or imagePullSecrets; deleting that pod repeats the check, and spec.updates.skipImageCheck does without it",
             pod.name_any()
@@ -56,8 +53,13 @@ pub(super) fn decide(
     is_good: impl Fn(&str) -> bool,
 ) -> ImageCheckPlan {
     let mut plan = ImageCheckPlan::default();
-    let wanted = [cluster.name_server.image.as_str(), &cluster.broker.image];
-    let mut recorded = observed.records.values().filter_map(|r| r.applied.image());
+    let wanted = [
+        cluster.name_server.image.as_str(),
+        &cluster.broker.image,
+        &cluster.broker.tools_image,
+    ];
+    let mut recorded = (observed.records.values())
+        .flat_map(|r| r.applied.image().into_iter().chain(r.applied.tools_image()));
     if cluster.skip_image_check || recorded.all(|image| wanted.contains(&image)) {
         return plan;
     }
@@ -76,7 +78,11 @@ pub(super) fn decide(
             (None, Some((_, other))) if is_broker => with_images_of(&other.applied, new.clone()),
             (None, _) => continue,
         };
-        if new.image() != old.image() && !new.image().is_some_and(&is_good) {
+        let images = [
+            new.image().zip(old.image()),
+            new.tools_image().zip(old.tools_image()),
+        ];
+        if (images.into_iter().flatten()).any(|(new, old)| new != old && !is_good(new)) {
             pods.entry(is_broker)
                 .or_insert_with(|| image_check_pod(cluster, &set));
             plan.held.insert(name, old);
@@ -107,25 +113,7 @@ pub(super) fn decide(
 
 /// The settings of a new group, with the images that another group has.
 fn with_images_of(other: &AppliedPodSettings, mut new: AppliedPodSettings) -> AppliedPodSettings {
-    fn own_containers(template: &mut PodTemplateSpec) -> (&mut [Container], Vec<&mut Container>) {
-        let pod = template.spec.get_or_insert_default();
-        let servers = pod.containers.len().min(1);
-        let (server, sidecars) = pod.containers.split_at_mut(servers);
-        let others = (sidecars.iter_mut()).chain(pod.init_containers.iter_mut().flatten());
-        let tools = others.filter(|c| [BACKUP, RESTORE].contains(&c.name.as_str()));
-        (server, tools.collect())
-    }
-    let mut running = other.template.clone();
-    let (old, new_containers) = (
-        own_containers(&mut running),
-        own_containers(&mut new.template),
-    );
-    for (container, old) in new_containers.0.iter_mut().zip(old.0) {
-        container.image.clone_from(&old.image);
-    }
-    for (container, old) in (new_containers.1.into_iter()).zip(old.1.iter().cycle()) {
-        container.image.clone_from(&old.image);
-    }
+    new.set_images(other);
     new.operator_version.clone_from(&other.operator_version);
     // With the same fingerprint, the image comes with an update of the operator, and the new group
     // waits for it like the others. Otherwise no spec asks for this mixture.

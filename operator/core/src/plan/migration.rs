@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use super::failover::file_value;
 use super::gate::{GatedStep, SafetyGate};
 use super::{
-    ObservedCluster, OutdatedPod, PodRestart, RejectedSpecChange, ReplicationStatus,
+    ObservedCluster, OutdatedPod, PodRestart, RefusalReason, RejectedSpecChange, ReplicationStatus,
     target_revision,
 };
 use crate::api::{DurationSpec, MigrationSpec, MigrationStatus, MigrationStep};
@@ -114,7 +114,7 @@ pub fn recall(
     }
     let (group, _) = stages.find(|(_, stage)| *stage != MigrationStage::TakenOver)?;
     Some(RejectedSpecChange {
-        reason: "MigrationNotFinished",
+        reason: RefusalReason::MigrationNotFinished,
         message: format!(
             "{} has not taken over from its old master, so nothing is changed: put spec.bootstrap.migration back, or delete this RocketCluster",
             cluster.broker.name(group)
@@ -405,7 +405,7 @@ impl GroupMigrationPlanner<'_> {
     fn second_master(&self) -> Option<RejectedSpecChange> {
         let source = self.observed.source(self.group).ok()?;
         (!self.cluster.broker.follows_source(self.group) && !source.is_closed()).then(|| RejectedSpecChange {
-            reason: "TwoMasters",
+            reason: RefusalReason::TwoMasters,
             message: format!(
                 "{} runs as a second master of {}: stop it at once. {} lacks the messages that it accepts",
                 source.address, self.name, self.pod
@@ -446,7 +446,7 @@ impl ObservedCluster {
         let pod = self.pod(name);
         let message = pod.and_then(|pod| pod.server.as_ref()?.not_ready.as_deref());
         if lag > super::MAX_LAG_BYTES {
-            Err(format!("{name} is {}", super::describe_lag(lag)))
+            Err(format!("{name} has not caught up"))
         } else if source.is_retired() || pod.is_some_and(|pod| pod.ready) && message.is_none() {
             Ok(())
         } else {

@@ -13,14 +13,11 @@ use std::collections::BTreeSet;
 
 use super::gate::{GatedStep, SafetyGate};
 use super::{
-    ObservedCluster, ObservedPod, PodRestart, RejectedSpecChange, RollingRestartPlan, desired_pods,
-    target_revision,
+    ObservedCluster, ObservedPod, PodRestart, RefusalReason, RejectedSpecChange,
+    RollingRestartPlan, desired_pods, target_revision,
 };
 use crate::build::{ANNOTATION_REBUILD, REBUILD_ACCEPT_LOSS};
 use crate::validate::ValidatedClusterSpec;
-
-/// Reason of a condition: a broker keeps its volume although a user asked for an empty one.
-pub const REBUILD_REFUSED: &str = "RebuildRefused";
 
 /// The decisions about all requests.
 #[derive(Default)]
@@ -63,7 +60,7 @@ pub(super) fn decide(
         if let Some(why) = why {
             let name = &wanted.pod;
             rebuilds.refusals.push(RejectedSpecChange {
-                reason: REBUILD_REFUSED,
+                reason: RefusalReason::RebuildRefused,
                 message: format!(
                     "{name} keeps its volume: {why}. The operator looks at this again until `kubectl annotate pod {name} {ANNOTATION_REBUILD}-`"
                 ),

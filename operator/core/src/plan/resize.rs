@@ -10,9 +10,10 @@
 //! from the group. A member that lost its volume stays a member; it catches up by itself.
 
 use super::gate::{GatedStep, SafetyGate, StepBlocker};
-use super::group::{ObservedBrokerGroup, describe_lag};
+use super::group::ObservedBrokerGroup;
 use super::{
-    ObservedCluster, PlannedMembershipChange, PlannedMembershipStep, RejectedSpecChange, failover,
+    ObservedCluster, PlannedMembershipChange, PlannedMembershipStep, RefusalReason,
+    RejectedSpecChange, failover,
 };
 use crate::api::ClusterMode;
 use crate::build::raft_address;
@@ -211,10 +212,7 @@ impl BrokerGroupResizer<'_> {
             }
             // A new member is added only when all others are healthy.
             if live < wanted && broker.in_sync != Some(true) {
-                let how = broker.lag_bytes.map_or_else(
-                    || "is a member".to_owned(),
-                    |lag| format!("has caught up, it is {}", describe_lag(lag)),
-                );
+                let how = broker.lag_bytes.map_or("is a member", |_| "has caught up");
                 wait(
                     staged,
                     format!("{} grows further when {} {how}", seen.name, broker.pod),
@@ -257,7 +255,7 @@ impl BrokerGroupResizer<'_> {
         if let Some(id) = goes {
             if let Err(blocker) = self.check(GatedStep::RemoveMember(seen, &id)) {
                 staged.refusals.push(RejectedSpecChange {
-                    reason: QUORUM_AT_RISK,
+                    reason: RefusalReason::QuorumAtRisk,
                     message: blocker.why,
                 });
             } else if elected.leader_id == id {
@@ -286,6 +284,3 @@ impl BrokerGroupResizer<'_> {
         }
     }
 }
-
-/// Reason of a condition: a step would leave a dledger group without a majority.
-pub const QUORUM_AT_RISK: &str = "QuorumAtRisk";

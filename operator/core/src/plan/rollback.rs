@@ -12,20 +12,17 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 
 use super::{
-    DesiredPod, ObservedCluster, ObservedPod, RejectedSpecChange, RollingRestartPlan, desired_pods,
-    send_check, target_revision,
+    DesiredPod, ObservedCluster, ObservedPod, RefusalReason, RejectedSpecChange,
+    RollingRestartPlan, desired_pods, send_check, target_revision,
 };
 use crate::build::{
     ClusterComponent, DesiredKubeObjects, LABEL_COMPONENT, build, config_hash, start_check_pod,
 };
-use crate::record::{ComponentRolloutRecord, RevertibleSettings, Rollback, RolloutRecord};
+use crate::record::{
+    AppliedPodSettings, ComponentRolloutRecord, RevertibleSettings, Rollback, RolloutRecord,
+};
 use crate::validate::ValidatedClusterSpec;
 use crate::{keys, names};
-
-/// Reason of a condition: pods have the last good settings instead of those of the spec.
-pub const ROLLED_BACK: &str = "RolledBack";
-/// Reason of a condition: a pod fails after a change that must not be undone.
-pub const ROLLBACK_REFUSED: &str = "RollbackRefused";
 
 /// Larger settings are not recorded. All annotations of an object together may have 256 KiB.
 const MAX_SETTINGS_BYTES: usize = 48 * 1024;
@@ -242,7 +239,9 @@ impl RolloutGuard {
     /// Whether all pods of a component were healthy with this image.
     pub(super) fn is_good(&self, image: &str) -> bool {
         let mut good = self.record.components.iter().flat_map(|own| &own.last_good);
-        good.any(|settings| settings.image == image)
+        good.any(|settings| {
+            settings.image == image || settings.tools_image.as_deref() == Some(image)
+        })
     }
 
     /// Records what is good and what has failed, and says what the user has to know.
@@ -270,13 +269,15 @@ impl RolloutGuard {
                 roll,
                 component,
             };
-            if let Some(image) = state.applied_image(objects) {
+            if let Some(applied) = state.applied_settings(objects) {
                 if component == ClusterComponent::Broker && state.is_settled() {
                     self.record.passed.clear();
                 }
                 // While an update waits, the pods keep an older default image.
                 let current = RevertibleSettings {
-                    image,
+                    image: applied.image().unwrap_or(&wanted.image).to_owned(),
+                    tools_image: (applied.tools_image().map(str::to_owned))
+                        .or_else(|| wanted.tools_image.clone()),
                     ..wanted.clone()
                 };
                 // Brokers do not try their part of a change that has failed in the name servers.
@@ -297,7 +298,7 @@ impl RolloutGuard {
             }
             earlier.clone_from(&own.rollback);
             refusals.extend(own.rollback.iter().map(|rollback| RejectedSpecChange {
-                reason: ROLLED_BACK,
+                reason: RefusalReason::RolledBack,
                 message: format!(
                     "the {} return to their last good settings, because {}. Remedy: {remedy}",
                     state.noun(),
@@ -406,7 +407,7 @@ impl ComponentRolloutRecord {
         }
         if let Some(what) = good.irreversible_change(&current, self.has_run_other_image) {
             return Some(RejectedSpecChange {
-                reason: ROLLBACK_REFUSED,
+                reason: RefusalReason::RollbackRefused,
                 message: format!(
                     "{}. The change stops here, and it is not rolled back because it may concern {what}. Remedy: remove the cause, or correct the spec",
                     failure.why
@@ -459,16 +460,19 @@ impl<'a> ComponentState<'a> {
         pods
     }
 
-    /// The image, if Kubernetes has the templates and files of this plan already. Before that, the
-    /// pods say nothing about them.
-    fn applied_image(&self, objects: &DesiredKubeObjects) -> Option<String> {
+    /// The settings of the first StatefulSet, if Kubernetes has the templates and files of this plan
+    /// already. Before that, the pods say nothing about them.
+    fn applied_settings<'b>(
+        &self,
+        objects: &'b DesiredKubeObjects,
+    ) -> Option<&'b AppliedPodSettings> {
         if self.cluster.rollout.image_check.is_some() {
             return None;
         }
         let sets = objects.stateful_sets.iter().filter(|set| {
             set.labels().get(LABEL_COMPONENT).map(String::as_str) == Some(self.component.as_str())
         });
-        let mut image = None;
+        let mut first = None;
         for name in sets.map(|set| set.name_any()) {
             self.observed.stateful_set(&name)?;
             let planned = &objects.records.get(&name)?.applied;
@@ -476,9 +480,9 @@ impl<'a> ComponentState<'a> {
             if live.template != planned.template || live.config_hashes != planned.config_hashes {
                 return None;
             }
-            image = image.or(planned.image());
+            first = first.or(Some(planned));
         }
-        image.map(str::to_owned)
+        first
     }
 
     fn is_outdated(&self, pod: &str) -> bool {

@@ -349,9 +349,12 @@ pub(super) fn plan_rolling_restart(
     };
     let wait = match (unfinished, blocker(true).filter(|_| restarts.is_empty())) {
         // If a pod is missing for long, the message also says how many members are left.
-        (Some(step), Some(risk)) => (WaitReason::Pods, Some(format!("{step}; {risk}"))),
+        (Some(step), Some(risk)) => (WaitReason::PodsNotReady, Some(format!("{step}; {risk}"))),
         (None, Some(risk)) => (WaitReason::QuorumAtRisk, Some(risk)),
-        (step, None) => (WaitReason::Pods, step.or(delay).or_else(|| blocker(false))),
+        (step, None) => (
+            WaitReason::PodsNotReady,
+            step.or(delay).or_else(|| blocker(false)),
+        ),
     };
     RollingRestartPlan {
         restarts,

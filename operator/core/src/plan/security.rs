@@ -16,9 +16,6 @@ use crate::build::tls_of;
 use crate::names;
 use crate::validate::{PasswordRotation, SecuritySettings, ValidatedClusterSpec, ValidatedTlsSpec};
 
-/// Reason of a condition: a Secret has not what the cluster needs.
-pub const SECRET_NOT_USABLE: &str = "SecretNotUsable";
-
 impl PasswordRotation {
     /// The next step to this number: first all brokers know both, then they sign with the new one,
     /// then they forget the old one.

@@ -5,13 +5,10 @@
 //! deleting the pod, with or without saving the volume first.
 
 use super::gate::{GatedStep, SafetyGate};
-use super::{ObservedCluster, OutdatedPod, RejectedSpecChange, desired_pods};
+use super::{ObservedCluster, OutdatedPod, RefusalReason, RejectedSpecChange, desired_pods};
 use crate::build::{CLAIM, DesiredKubeObjects, disruption_budget};
 use crate::names;
 use crate::validate::ValidatedClusterSpec;
-
-/// Reason of a condition: a claim is being deleted, and only its pod keeps it.
-const CLAIM_TERMINATING: &str = "ClaimTerminating";
 
 /// Lets a PersistentVolume outlive its claim, and reserves it for the next claim with that name.
 const RESERVE_VOLUME: &str =
@@ -71,7 +68,7 @@ pub(super) fn protect(
             ),
         };
         refusals.push(RejectedSpecChange {
-            reason: CLAIM_TERMINATING,
+            reason: RefusalReason::ClaimTerminating,
             message: format!(
                 "{verdict}. Remedy: to keep the volume, first run `kubectl patch pv {volume} -p '{RESERVE_VOLUME}'`, and block new pods until it is bound again, as in docs/operations.md. Then `kubectl delete pod {name}` starts the pod again: with this volume, or without the patch with an empty one"
             ),

@@ -21,7 +21,7 @@ pub enum WaitReason {
     Resize,
     ImageCheck,
     /// A pod is missing or unhealthy, or its restart has to wait.
-    Pods,
+    PodsNotReady,
     /// A group no longer passes the send check.
     SendCheck,
     /// Failover is being turned on or off.
@@ -37,6 +37,31 @@ pub enum WaitReason {
     VolumeExpansion,
     /// An address for clients outside of the Kubernetes cluster is missing.
     ExternalAddress,
+}
+
+impl WaitReason {
+    /// The reason of a condition.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::EvictionRefused => "EvictionRefused",
+            Self::MetadataCopyFailed => "MetadataCopyFailed",
+            Self::MembershipChangeFailed => "MembershipChangeFailed",
+            Self::QuorumAtRisk => "QuorumAtRisk",
+            Self::Migration => "Migration",
+            Self::ClaimTerminating => "ClaimTerminating",
+            Self::Resize => "Resize",
+            Self::ImageCheck => "ImageCheck",
+            Self::PodsNotReady => "PodsNotReady",
+            Self::SendCheck => "SendCheck",
+            Self::Failover => "Failover",
+            Self::ScaleOut => "ScaleOut",
+            Self::Fence => "Fence",
+            Self::Secret => "Secret",
+            Self::Revision => "Revision",
+            Self::VolumeExpansion => "VolumeExpansion",
+            Self::ExternalAddress => "ExternalAddress",
+        }
+    }
 }
 
 /// Everything that a cluster waits for, with one sentence for each reason.
@@ -64,6 +89,12 @@ impl Waits {
 
     pub fn contains(&self, reason: WaitReason) -> bool {
         self.0.contains_key(&reason)
+    }
+
+    /// The first reason, with its sentence.
+    pub fn first(&self) -> Option<(WaitReason, &str)> {
+        let (reason, message) = self.0.first_key_value()?;
+        Some((*reason, message))
     }
 
     /// The sentence of the first reason.

@@ -15,9 +15,9 @@ use operator_core::api::ClusterMode;
 use operator_core::build::build;
 use operator_core::plan::scaling::ScaleInBlockingBacklog;
 use operator_core::plan::{
-    DisruptivePlanStep, ObservedCluster, ObservedPod, PlannedMembershipChange, ROLLBACK_REFUSED,
-    ROLLED_BACK, ReconcilePlan, Waits, desired_pods, effective_security, plan,
-    recorded_controllers, recorded_keys,
+    DisruptivePlanStep, ObservedCluster, ObservedPod, PlannedMembershipChange, ReconcilePlan,
+    RefusalReason, Waits, desired_pods, effective_security, plan, recorded_controllers,
+    recorded_keys,
 };
 use operator_core::status::{SCALE_IN_REMEDY, removal};
 use operator_core::validate::{SecuritySettings, ValidatedClusterSpec};
@@ -127,7 +127,10 @@ impl LocalClusterSupervisor {
             let _ = tokio::time::timeout(REQUEUE_INTERVAL, pod_changes.changed()).await;
         };
         self.apply_metadata(manifest, &step).await?;
-        if let Some(refusal) = refusals.iter().find(|r| r.reason == ROLLED_BACK) {
+        if let Some(refusal) = refusals
+            .iter()
+            .find(|r| r.reason == RefusalReason::RolledBack)
+        {
             bail!("{}", refusal.message);
         }
         self.status_store
@@ -366,7 +369,10 @@ impl LocalClusterSupervisor {
     fn report_progress(&self, plan: &ReconcilePlan, report: PlanExecutionReport) {
         let scale_in = plan.scaling.scale_in.as_ref();
         let refusal = plan.refusals.iter().chain(&report.refusals).next();
-        let stopped = plan.refusals.iter().find(|r| r.reason == ROLLBACK_REFUSED);
+        let stopped = plan
+            .refusals
+            .iter()
+            .find(|r| r.reason == RefusalReason::RollbackRefused);
         let mut waiting = plan.waiting.clone();
         waiting.merge(report.waiting);
         self.status_store.change(|s| {

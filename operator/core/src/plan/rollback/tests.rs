@@ -30,7 +30,7 @@ fn fail_last_broker(observed: &mut ObservedCluster, trouble: &str) {
     (pod.ready, pod.server, pod.trouble) = (false, None, Some(trouble.to_owned()));
 }
 
-fn reasons(plan: &ReconcilePlan) -> Vec<&'static str> {
+fn reasons(plan: &ReconcilePlan) -> Vec<RefusalReason> {
     plan.refusals.iter().map(|refusal| refusal.reason).collect()
 }
 
@@ -49,7 +49,8 @@ fn a_rollback_restores_the_digests_of_broker_and_sidecar() {
         pinned("sha256:1", "sha256:2"),
         pinned("sha256:3", "sha256:4"),
     );
-    PodSettings::of(&good, ClusterComponent::Broker).restore(&mut bad, ClusterComponent::Broker);
+    RevertibleSettings::of(&good, ClusterComponent::Broker)
+        .restore(&mut bad, ClusterComponent::Broker);
     assert_eq!(bad.broker, good.broker);
 }
 
@@ -88,7 +89,7 @@ fn security_membership_and_store_format_are_never_rolled_back() {
         fail_last_broker(&mut observed, "CrashLoopBackOff: no");
         reconcile(&cluster, &mut observed);
         let plan = reconcile(&cluster, &mut observed);
-        assert_eq!(reasons(&plan), [ROLLBACK_REFUSED], "{after}");
+        assert_eq!(reasons(&plan), [RefusalReason::RollbackRefused], "{after}");
         assert!(
             plan.refusals[0].message.contains(what),
             "{after}: {:?}",
@@ -110,7 +111,7 @@ fn a_rollback_keeps_sizes_and_the_keys_that_running_brokers_take() {
         cluster.broker
     );
     let plan = reconcile(&cluster, &mut observed);
-    assert_eq!(reasons(&plan), [ROLLED_BACK]);
+    assert_eq!(reasons(&plan), [RefusalReason::RolledBack]);
     assert_eq!(
         Vec::from_iter(plan.cluster.broker.config.keys()),
         ["fileReservedTime"]
@@ -123,7 +124,7 @@ fn a_rollback_keeps_sizes_and_the_keys_that_running_brokers_take() {
 fn a_pod_without_a_node_counts_after_five_minutes_and_only_if_it_needs_other_room() {
     let larger = json!({"resources": {"requests": {"memory": "1Ti"}}});
     let key = json!({"config": {"flushDiskType": "SYNC_FLUSH"}});
-    for (after, expected) in [(larger, &[ROLLED_BACK][..]), (key, &[])] {
+    for (after, expected) in [(larger, &[RefusalReason::RolledBack][..]), (key, &[])] {
         let (cluster, mut observed) = changed(with_broker(json!({})), with_broker(after));
         observed
             .pods
@@ -153,7 +154,7 @@ fn a_group_that_no_longer_passes_its_send_check_is_rolled_back_after_a_minute() 
         "demo-broker-1-0"
     );
     check(&mut observed, Err("FLUSH_DISK_TIMEOUT".to_owned()));
-    for (second, expected) in [(0, &[][..]), (59, &[]), (60, &[ROLLED_BACK])] {
+    for (second, expected) in [(0, &[][..]), (59, &[]), (60, &[RefusalReason::RolledBack])] {
         observed.now = Timestamp::from_second(second).unwrap();
         let plan = reconcile(&cluster, &mut observed);
         assert_eq!((reasons(&plan), plan.disruption), (expected.to_vec(), None));

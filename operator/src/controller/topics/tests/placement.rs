@@ -7,15 +7,9 @@ const TOPICS: &str = "rockettopics";
 /// Gives the cluster the groups whose masters have these addresses.
 fn set_groups(fake: &FakeKube, addresses: &[&str]) {
     fake.edit("rocketclusters", "demo", |o| {
-        let first = o["status"]["brokers"][0].clone();
-        let rows = addresses.iter().enumerate().map(|(group, address)| {
-            let mut row = first.clone();
-            row["name"] = json!(format!("broker-{group}"));
-            row["pod"] = json!(format!("demo-broker-{group}-0"));
-            row["address"] = json!(address);
-            row
-        });
-        o["status"]["brokers"] = rows.collect();
+        let row =
+            |(group, address)| json!({"name": format!("broker-{group}"), "masterAddress": address, "replicas": 1, "readyReplicas": 1});
+        o["status"]["brokerGroups"] = addresses.iter().enumerate().map(row).collect();
     });
 }
 

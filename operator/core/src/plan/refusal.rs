@@ -1,0 +1,71 @@
+//! Changes of the spec that are not carried out.
+
+/// A requested change that is refused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RejectedSpecChange {
+    pub reason: RefusalReason,
+    pub message: String,
+}
+
+/// Why a change is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RefusalReason {
+    /// A claim is being deleted, and only its pod keeps it.
+    ClaimTerminating,
+    /// A running broker does not take a key.
+    ConfigRefused,
+    /// Kubernetes refuses an object of the console.
+    ConsoleRefused,
+    /// A new image cannot be pulled or run.
+    ImageCheckFailed,
+    /// The migration was removed before all groups had taken over.
+    MigrationNotFinished,
+    /// The mode cannot change to or from dledger.
+    ModeChangeRefused,
+    /// The number of name servers cannot change while they elect the masters.
+    NameServerChangeRefused,
+    /// Kubernetes refuses an object that no server needs.
+    ObjectRefused,
+    /// A step would leave a dledger group without a majority.
+    QuorumAtRisk,
+    /// A broker keeps its volume although a user asked for an empty one.
+    RebuildRefused,
+    /// A pod fails after a change that must not be undone.
+    RollbackRefused,
+    /// Pods have the last good settings instead of those of the spec.
+    RolledBack,
+    /// A Secret does not have what the cluster needs.
+    SecretNotUsable,
+    /// An old master does not take a key.
+    TakeoverRefused,
+    /// An old master takes messages beside the new one.
+    TwoMasters,
+    VolumeCannotShrink,
+    /// Kubernetes refuses a larger size.
+    VolumeNotGrown,
+}
+
+impl RefusalReason {
+    /// The reason of a condition.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::ClaimTerminating => "ClaimTerminating",
+            Self::ConfigRefused => "ConfigRefused",
+            Self::ConsoleRefused => "ConsoleRefused",
+            Self::ImageCheckFailed => "ImageCheckFailed",
+            Self::MigrationNotFinished => "MigrationNotFinished",
+            Self::ModeChangeRefused => "ModeChangeRefused",
+            Self::NameServerChangeRefused => "NameServerChangeRefused",
+            Self::ObjectRefused => "ObjectRefused",
+            Self::QuorumAtRisk => "QuorumAtRisk",
+            Self::RebuildRefused => "RebuildRefused",
+            Self::RollbackRefused => "RollbackRefused",
+            Self::RolledBack => "RolledBack",
+            Self::SecretNotUsable => "SecretNotUsable",
+            Self::TakeoverRefused => "TakeoverRefused",
+            Self::TwoMasters => "TwoMasters",
+            Self::VolumeCannotShrink => "VolumeCannotShrink",
+            Self::VolumeNotGrown => "VolumeNotGrown",
+        }
+    }
+}
