@@ -3255,9 +3255,9 @@ spec:
         - message: "metadata.name becomes the name of Services: lower-case letters, digits and '-', beginning with a letter"
           rule: self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
         - message: "spec.broker.storage.size: a volume cannot shrink"
-          rule: "!has(self.spec.broker) || !has(self.spec.broker.storage) || !has(oldSelf.spec.broker) || !has(oldSelf.spec.broker.storage) || quantity(self.spec.broker.storage.size).compareTo(quantity(has(self.status) && has(self.status.brokerVolumeSize) ? self.status.brokerVolumeSize : oldSelf.spec.broker.storage.size)) >= 0"
+          rule: "!has(self.spec.broker) || !has(self.spec.broker.storage) || !has(oldSelf.spec.broker) || !has(oldSelf.spec.broker.storage) || self.spec.broker.storage.size == oldSelf.spec.broker.storage.size || quantity(self.spec.broker.storage.size).compareTo(quantity(has(self.status) && has(self.status.brokerVolumeSize) ? self.status.brokerVolumeSize : oldSelf.spec.broker.storage.size)) >= 0"
         - message: "spec.nameServer.storage.size: a volume cannot shrink"
-          rule: "!has(self.spec.nameServer) || !has(self.spec.nameServer.storage) || !has(oldSelf.spec.nameServer) || !has(oldSelf.spec.nameServer.storage) || quantity(self.spec.nameServer.storage.size).compareTo(quantity(has(self.status) && has(self.status.nameServerVolumeSize) ? self.status.nameServerVolumeSize : oldSelf.spec.nameServer.storage.size)) >= 0"
+          rule: "!has(self.spec.nameServer) || !has(self.spec.nameServer.storage) || !has(oldSelf.spec.nameServer) || !has(oldSelf.spec.nameServer.storage) || self.spec.nameServer.storage.size == oldSelf.spec.nameServer.storage.size || quantity(self.spec.nameServer.storage.size).compareTo(quantity(has(self.status) && has(self.status.nameServerVolumeSize) ? self.status.nameServerVolumeSize : oldSelf.spec.nameServer.storage.size)) >= 0"
         - message: "spec.clusterName cannot be changed: clients, tools and the brokers' stores know the cluster by it"
           rule: "(has(self.spec.clusterName) ? self.spec.clusterName : self.metadata.name) == (has(oldSelf.spec.clusterName) ? oldSelf.spec.clusterName : oldSelf.metadata.name)"
     served: true

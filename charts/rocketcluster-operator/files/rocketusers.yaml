@@ -117,16 +117,19 @@ spec:
                     maximum: 1000.0
                     minimum: 1.0
                     type: integer
-                  overlapSeconds:
+                  overlap:
                     description: |-
-                      The time that clients get to take over what is new. 0 revokes the old credential. Default:
-                      7 days for a password; 30 days for each of the two waits of an authority.
-                    format: int32
-                    maximum: 7776000.0
-                    minimum: 0.0
-                    type: integer
+                      The time that clients get to take over what is new; at most 90d. 0s revokes the old
+                      credential. Default: 7d for a password; 30d for each of the two waits of an authority.
+                    maxLength: 8
+                    pattern: ^(0|[1-9][0-9]*)[smhd]$
+                    type: string
                 type: object
                 x-kubernetes-map-type: atomic
+                x-kubernetes-validations:
+                - fieldPath: .overlap
+                  message: must be from 0s to 90d
+                  rule: "!has(self.overlap) || [int(self.overlap.substring(0, size(self.overlap) - 1)) * {'s': 1, 'm': 60, 'h': 3600, 'd': 86400}[self.overlap.substring(size(self.overlap) - 1)]].all(s, s >= 0 && s <= 7776000)"
               passwordSecretRef:
                 description: |-
                   A Secret of yours with the password. The operator waits for it, and never creates or changes
