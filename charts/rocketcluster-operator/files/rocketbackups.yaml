@@ -41,7 +41,7 @@ spec:
       openAPIV3Schema:
         description: >-
           A backup of all broker groups of a RocketCluster. A new cluster can begin with
-          it (broker.restore.backup).
+          it (bootstrap.restore.backup).
         properties:
           spec:
             description: A backup of all broker groups of a RocketCluster.

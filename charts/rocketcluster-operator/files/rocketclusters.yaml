@@ -3019,7 +3019,7 @@ spec:
                 type: integer
               migration:
                 description: |-
-                  One row for each broker group, while the spec has broker.migration. Of more than 100 groups,
+                  One row for each broker group, while the spec has bootstrap.migration. Of more than 100 groups,
                   those that have taken over are left out first.
                 items:
                   description: How far one broker group has moved.
@@ -3161,7 +3161,7 @@ spec:
               restored:
                 description: |-
                   Whether all brokers have run since the cluster began with a backup. From then on, an empty
-                  volume is never filled from broker.restore.
+                  volume is never filled from bootstrap.restore.
                 type: boolean
               restoredAt:
                 description: When a broker was last filled from a backup.

@@ -36,7 +36,7 @@ use std::collections::BTreeMap;
 
 pub use dynamic_config::recorded_keys;
 pub use failover::recorded_controllers;
-pub use image_check::{ObservedImageCheck, image_check_failed};
+pub use image_check::{ObservedImageCheck, image_check_failed, start_check_refused};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -323,8 +323,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
             }),
     );
     let mut configure = dynamic_config::configure(&cluster, &mut objects, observed);
-    let unfenced = dynamic_config::hold_fences(&cluster, observed, &mut configure);
     let roll = plan_rolling_restart(&cluster, &objects, observed);
+    let unfenced = dynamic_config::hold_fences(&cluster, observed, &roll.restarts, &mut configure);
     if may_scale {
         refusals.extend(guard.review(&cluster, observed, &objects, &roll));
     }

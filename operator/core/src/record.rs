@@ -115,8 +115,14 @@ impl AppliedPodSettings {
         all.find(|container| is_tool(container))?.image.as_deref()
     }
 
-    /// Takes over the images of our own containers.
-    pub(crate) fn set_images(&mut self, other: &Self) {
+    /// The same settings with the images that our own containers have in `other`.
+    pub(crate) fn with_images_of(mut self, other: &Self) -> Self {
+        self.operator_version.clone_from(&other.operator_version);
+        // With the same fingerprint, the new images come with an update of the operator, which
+        // waits for its turn. Otherwise no spec asks for this mixture.
+        if self.spec_hash != other.spec_hash {
+            self.spec_hash.clear();
+        }
         let pod = self.template.spec.get_or_insert_default();
         if let Some(server) = pod.containers.first_mut() {
             server.image = other.image().map(str::to_owned);
@@ -127,6 +133,7 @@ impl AppliedPodSettings {
                 container.image = Some(image.to_owned());
             }
         }
+        self
     }
 }
 

@@ -145,14 +145,29 @@ fn fingerprint(fields: &Value) -> String {
     config_hash(lines.join("\n").as_bytes())
 }
 
+/// Fields that replace a default of the operator or turn something on, even if they are empty.
+const MEANINGFUL_WHEN_EMPTY: [&str; 7] = [
+    "affinity",
+    "console",
+    "egress",
+    "failover",
+    "networkPolicy",
+    "resources",
+    "topologySpreadConstraints",
+];
+
 /// Adds a line `path=value` for every value that differs from its default. A value that is off or
-/// empty is the same as one that is not there.
+/// empty is the same as one that is not there, except for [`MEANINGFUL_WHEN_EMPTY`].
 fn flatten(path: &str, value: &Value, default: &Value, lines: &mut Vec<String>) {
     match value {
         Value::Object(fields) => {
             for (name, inner) in fields {
                 let dot = if path.is_empty() { "" } else { "." };
-                flatten(&format!("{path}{dot}{name}"), inner, &default[name], lines);
+                let path = format!("{path}{dot}{name}");
+                flatten(&path, inner, &default[name], lines);
+                if !inner.is_null() && MEANINGFUL_WHEN_EMPTY.contains(&name.as_str()) {
+                    lines.push(path);
+                }
             }
         }
         Value::Array(items) => {
@@ -191,6 +206,9 @@ mod tests {
         );
         assert_eq!(brokers_only.name_server, plain.name_server);
         assert_ne!(brokers_only.broker, plain.broker);
+        let unspread = json!({"pod": {"topologySpreadConstraints": []}});
+        let unspread = hash_of(json!({"mode": "multi-master", "broker": unspread}));
+        assert_ne!(unspread.broker, plain.broker);
         let all = hash_of(json!({"mode": "multi-master", "image": {"tag": "2"}}));
         assert!(all.name_server != plain.name_server && all.broker != plain.broker);
     }

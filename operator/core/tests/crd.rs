@@ -99,7 +99,9 @@ fn exactly_the_objects_that_turn_a_feature_on_are_atomic() {
         let effect = |spec: &Value| {
             let cluster =
                 api::RocketCluster::new("demo", serde_json::from_value(spec.clone()).unwrap());
-            validate(&cluster, &OperatorDefaults::default()).unwrap()
+            let mut validated = validate(&cluster, &OperatorDefaults::default()).unwrap();
+            validated.spec_hash.clear();
+            validated
         };
         for (name, field) in schema["properties"].as_object().into_iter().flatten() {
             let is_embedded = ["resources", "affinity"].contains(&name.as_str());

@@ -6,6 +6,7 @@ use kube::{Api, ResourceExt as _};
 use operator_core::build::{IMAGE_CHECK, LABEL_COMPONENT};
 use operator_core::plan::{
     ObservedCluster, ObservedImageCheck, ReconcilePlan, RejectedSpecChange, image_check_failed,
+    start_check_refused,
 };
 
 use super::snapshot::failure_reason;
@@ -77,9 +78,11 @@ pub(super) async fn reconcile(
         };
         match created.during(|| "create it".to_owned()) {
             Err(error) if error.is_permanent() => {
-                // The status of a rollback has its cause already.
-                let checks_image = plan.cluster.rollout.image_check.is_some();
-                return Ok(checks_image.then(|| image_check_failed(pod, &error.to_string())));
+                let refusal = match plan.cluster.rollout.image_check {
+                    Some(_) => image_check_failed,
+                    None => start_check_refused,
+                };
+                return Ok(Some(refusal(pod, &error.to_string())));
             }
             created => created?,
         }

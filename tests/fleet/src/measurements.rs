@@ -136,7 +136,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         );
     }
     if args.groups > 0 {
-        let spec = |tag: &str| json!({"mode": "2m-2s-sync", "image": {"tag": tag}, "broker": {"groups": args.groups}});
+        let spec = |tag: &str| json!({"mode": "2m-2s-sync", "image": {"tag": tag}, "broker": {"groups": args.groups}, "updates": {"skipImageCheck": true}});
         let name = "rolled";
         fleet.apply(name, spec("1")).await?;
         fleet

@@ -21,7 +21,7 @@ use super::status::MAX_CONDITIONS;
     kind = "RocketBackup",
     plural = "rocketbackups",
     namespaced,
-    doc = "A backup of all broker groups of a RocketCluster. A new cluster can begin with it (broker.restore.backup).",
+    doc = "A backup of all broker groups of a RocketCluster. A new cluster can begin with it (bootstrap.restore.backup).",
     status = "RocketBackupStatus",
     derive = "PartialEq",
     cel,

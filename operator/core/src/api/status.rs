@@ -75,7 +75,7 @@ pub struct RocketClusterStatus {
     /// The removal of a broker group, while one goes on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scale_in: Option<ScaleInStatus>,
-    /// One row for each broker group, while the spec has broker.migration. Of more than 100 groups,
+    /// One row for each broker group, while the spec has bootstrap.migration. Of more than 100 groups,
     /// those that have taken over are left out first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_STATUS_ROWS))]
@@ -87,7 +87,7 @@ pub struct RocketClusterStatus {
     #[schemars(length(max = MAX_STATUS_ROWS), extend("x-kubernetes-list-type" = "set"))]
     pub overrides: Vec<String>,
     /// Whether all brokers have run since the cluster began with a backup. From then on, an empty
-    /// volume is never filled from broker.restore.
+    /// volume is never filled from bootstrap.restore.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restored: bool,
     /// When a broker was last filled from a backup.

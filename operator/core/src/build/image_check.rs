@@ -10,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::pod::{container_security, default_resources};
 use super::{BACKUP, LABEL_COMPONENT, LABEL_GROUP, RESTORE, config_hash, meta, names};
+use crate::api::PodOverrides;
 use crate::record::RevertibleSettings;
 use crate::validate::ValidatedClusterSpec;
 
@@ -53,19 +54,39 @@ pub(crate) fn start_check_pod(
     spec.containers.truncate(1);
     if let Some((container, server)) = spec.containers.first_mut().zip(like.containers.first()) {
         container.image = Some(good.image.clone());
-        container.env = Some(wanted.pod.env.iter().filter(is_referred).cloned().collect());
+        let others = || {
+            wanted
+                .pod
+                .init_containers
+                .iter()
+                .chain(&wanted.pod.sidecars)
+        };
+        let variables = others().flat_map(|other| other.env.iter().flatten());
+        let variables = wanted.pod.env.iter().chain(variables).filter(is_referred);
+        container.env = Some(variables.cloned().collect());
+        container.env_from = Some(
+            others()
+                .flat_map(|c| c.env_from.clone())
+                .flatten()
+                .collect(),
+        );
         container.volume_mounts = Some(mounts.collect());
         if wanted.resources != good.resources {
             container.resources.clone_from(&server.resources);
         }
     }
     spec.volumes = Some(volumes);
-    if (&wanted.pod.affinity, wanted.pod.anti_affinity)
-        != (&good.pod.affinity, good.pod.anti_affinity)
-    {
+    let placement = |pod: &PodOverrides| {
+        let spread = (pod.zone_spread, pod.topology_spread_constraints.clone());
+        (pod.affinity.clone(), pod.anti_affinity, spread)
+    };
+    if placement(&wanted.pod) != placement(&good.pod) {
         spec.affinity = like.affinity;
-    }
-    if wanted.pod.priority_class_name != good.pod.priority_class_name {
+        spec.topology_spread_constraints = like.topology_spread_constraints;
+    } else if wanted.resources == good.resources
+        && wanted.pod.priority_class_name != good.pod.priority_class_name
+    {
+        // A pod that also needs more room could preempt the servers.
         spec.priority_class_name = like.priority_class_name;
     }
     check_pod(cluster, template, spec)

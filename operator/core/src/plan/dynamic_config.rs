@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::failover::changes_mode;
 use super::gate::{GatedStep, SafetyGate};
-use super::{BrokerConfigUpdate, ObservedCluster, desired_pods};
+use super::{BrokerConfigUpdate, ObservedCluster, PodRestart, desired_pods};
 use crate::build::{
     ANNOTATION_DYNAMIC_KEYS, ClusterComponent, DesiredKubeObjects, PERMISSION, allows_writes,
     broker_dynamic, dynamic_keys, set_dynamic_keys,
@@ -100,13 +100,14 @@ pub(super) fn configure(
 pub(super) fn hold_fences(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
+    restarts: &[PodRestart],
     updates: &mut Vec<BrokerConfigUpdate>,
 ) -> Option<String> {
     let gate = SafetyGate::new(cluster, observed);
     let mut waiting = None;
     updates.retain_mut(|update| {
         if !allows_writes(update.changes.get(PERMISSION))
-            && let Err(blocker) = gate.check(GatedStep::Fence(&update.pod))
+            && let Err(blocker) = gate.check(GatedStep::Fence(&update.pod, restarts))
         {
             update.changes.remove(PERMISSION);
             waiting.get_or_insert(blocker.why);

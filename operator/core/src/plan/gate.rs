@@ -13,7 +13,9 @@ use std::cell::OnceCell;
 pub(super) use self::availability::may_take_messages;
 use super::group::ObservedBrokerGroup;
 use super::scaling::{MasterMetadataInventories, masters};
-use super::{DesiredPod, ObservedCluster, ObservedPod, OutdatedPod, check_healthy, send_check};
+use super::{
+    DesiredPod, ObservedCluster, ObservedPod, OutdatedPod, PodRestart, check_healthy, send_check,
+};
 use crate::names;
 use crate::text::list;
 use crate::validate::{ValidatedClusterSpec, ValidatedTlsSpec};
@@ -33,8 +35,8 @@ pub(super) enum GatedStep<'a> {
     RestartNameServer(&'a [OutdatedPod]),
     /// Restart a broker to turn failover on or off.
     ChangeMode(&'a DesiredPod),
-    /// Let a running broker take no new messages.
-    Fence(&'a str),
+    /// Let a running broker take no new messages, while these pods restart.
+    Fence(&'a str, &'a [PodRestart]),
     /// Let a group take no new messages, because only the first `staying` groups are wanted.
     CloseGroup { group: i32, staying: i32 },
     /// Move the queues of a group's topics to other groups.
@@ -151,7 +153,7 @@ impl<'a> SafetyGate<'a> {
                 self.keeps_claims(&wanted.stateful_set)?;
                 self.keeps_last_master(wanted)
             }
-            GatedStep::Fence(pod) => self.fence_keeps_queues(pod),
+            GatedStep::Fence(pod, restarts) => self.fence_keeps_queues(pod, restarts),
             GatedStep::CloseGroup { group, staying } => self.close_keeps_queues(group, staying),
             GatedStep::MoveQueues(group) => self.keeps_keys(group),
             GatedStep::RemoveGroup(group) => {

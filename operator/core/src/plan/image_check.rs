@@ -1,7 +1,7 @@
 //! Proves a new image before any StatefulSet gets it: a pod of its own pulls and runs it.
 //!
-//! Until all such pods have ended well, the StatefulSets keep their recorded templates, and a new
-//! group gets the images of the others. So no pod gets the image, whyever it is created.
+//! Until all such pods have ended well, the StatefulSets keep their recorded templates, or only
+//! their images if they have no pods. A new group gets the images of the others. So no pod gets the image, whyever it is created.
 
 use std::collections::BTreeMap;
 
@@ -31,6 +31,17 @@ pub(super) struct ImageCheckPlan {
     held: BTreeMap<String, AppliedPodSettings>,
     pub(super) waiting: Option<String>,
     pub(super) refusal: Option<RejectedSpecChange>,
+}
+
+/// Says that Kubernetes does not create the pod that could end a rollback.
+pub fn start_check_refused(pod: &Pod, why: &str) -> RejectedSpecChange {
+    RejectedSpecChange {
+        reason: RefusalReason::RolledBack,
+        message: format!(
+            "the pod {} cannot check whether the cause is gone: {why}",
+            pod.name_any()
+        ),
+    }
 }
 
 /// Says that the pod of a check does not get as far as it should.
@@ -63,8 +74,6 @@ pub(super) fn decide(
     if cluster.skip_image_check || recorded.all(|image| wanted.contains(&image)) {
         return plan;
     }
-    let name_servers = names::name_server(&cluster.name);
-    let other_group = (observed.records.iter()).find(|(name, _)| **name != name_servers);
     // One pod for the name servers, and one for all broker groups.
     let mut pods = BTreeMap::new();
     let mut objects = build_effective(cluster, observed).0;
@@ -73,10 +82,15 @@ pub(super) fn decide(
         let Some(new) = objects.records.remove(&name).map(|record| record.applied) else {
             continue;
         };
-        let old = match (observed.records.get(&name), other_group) {
-            (Some(own), _) => own.applied.clone(),
-            (None, Some((_, other))) if is_broker => with_images_of(&other.applied, new.clone()),
-            (None, _) => continue,
+        let own = observed.records.get(&name);
+        let Some(old) = own.or_else(|| observed.other_group_record(&cluster.name, &name)) else {
+            continue;
+        };
+        // Without pods, the rest of the change needs no restart now, and has no steps.
+        let has_pods = (observed.pods.iter()).any(|pod| names::is_pod_of(&pod.name, &name));
+        let old = match own.filter(|_| has_pods) {
+            Some(own) => own.applied.clone(),
+            None => new.clone().with_images_of(&old.applied),
         };
         let images = [
             new.image().zip(old.image()),
@@ -109,18 +123,6 @@ pub(super) fn decide(
         plan.held.clear();
     }
     plan
-}
-
-/// The settings of a new group, with the images that another group has.
-fn with_images_of(other: &AppliedPodSettings, mut new: AppliedPodSettings) -> AppliedPodSettings {
-    new.set_images(other);
-    new.operator_version.clone_from(&other.operator_version);
-    // With the same fingerprint, the image comes with an update of the operator, and the new group
-    // waits for it like the others. Otherwise no spec asks for this mixture.
-    if new.spec_hash != other.spec_hash {
-        new.spec_hash.clear();
-    }
-    new
 }
 
 impl ImageCheckPlan {

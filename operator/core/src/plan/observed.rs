@@ -79,6 +79,21 @@ impl ObservedCluster {
         self.records.get(&names::broker_group(cluster, group))
     }
 
+    /// The record of the first other broker group, if this StatefulSet is a broker group.
+    pub(super) fn other_group_record(
+        &self,
+        cluster: &str,
+        stateful_set: &str,
+    ) -> Option<&StatefulSetRecord> {
+        let name_servers = names::name_server(cluster);
+        let mut groups = self
+            .records
+            .iter()
+            .filter(|(name, _)| **name != name_servers);
+        let (_, record) = groups.find(|(name, _)| *name != stateful_set)?;
+        (stateful_set != name_servers).then_some(record)
+    }
+
     /// The recorded number of pods of a StatefulSet, whatever it was scaled to since.
     fn replicas_of(&self, stateful_set: &str) -> Option<i32> {
         Some(self.records.get(stateful_set)?.replicas)

@@ -258,7 +258,7 @@ impl RolloutGuard {
         let remedy = if self.start_checks.is_empty() {
             "correct the spec; each change of it is tried once"
         } else {
-            "correct the spec, or remove the cause; the spec is tried again as soon as a pod with its settings can start"
+            "correct the spec, or remove the cause; the spec is tried again when it changes, or when a pod with its settings can start beside the servers"
         };
         let mut earlier: Option<Rollback> = None;
         let components = self.record.components.iter_mut().zip(COMPONENTS);

@@ -49,7 +49,9 @@ fn nothing_is_restarted_when_all_is_well_or_nothing_is_there() {
         nothing.waiting.message(),
         Some("demo-namesrv-1 is being created")
     );
-    assert_eq!(nothing.objects, build(&cluster));
+    let mut built = build(&cluster);
+    built.write_records();
+    assert_eq!(nothing.objects, built);
 }
 
 #[test]
@@ -287,8 +289,8 @@ fn volumes_keep_the_size_they_have() {
     let grows = plan(&large, &healthy(&small));
     assert_eq!(grows.refusals, []);
     assert_eq!(
-        grows.objects.stateful_sets[1],
-        build(&small).stateful_sets[1]
+        grows.objects.stateful_sets[1].spec,
+        build(&small).stateful_sets[1].spec
     );
     let sizes: Vec<_> = grows
         .grow
@@ -775,7 +777,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
             .replicas,
         Some(4)
     );
-    gone.stateful_sets[1].spec.as_mut().unwrap().replicas = Some(4);
+    gone.records.get_mut("demo-broker-0").unwrap().replicas = 4;
     let waits = plan(&three, &gone);
     assert_eq!(waits.member_step(), None);
     assert_eq!(
@@ -793,7 +795,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
     // A member whose pod was removed too early is still removed from the group.
     let mut stray = with_replication(&five);
     stray.pods.retain(|pod| pod.name != "demo-broker-0-4");
-    stray.stateful_sets[1].spec.as_mut().unwrap().replicas = Some(4);
+    stray.records.get_mut("demo-broker-0").unwrap().replicas = 4;
     let step = plan(&three, &stray).member_step().cloned().unwrap();
     assert_eq!(
         step.change,
@@ -837,7 +839,7 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
         .unwrap()
         .config_hash = Some(file);
     assert_eq!(replicas(&plan(&multi, &relieved)), Some(2));
-    relieved.stateful_sets[1].spec.as_mut().unwrap().replicas = Some(2);
+    relieved.records.get_mut("demo-broker-0").unwrap().replicas = 2;
     let waits = plan(&multi, &relieved);
     assert_eq!(replicas(&waits), Some(2));
     assert_eq!(

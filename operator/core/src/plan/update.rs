@@ -4,6 +4,7 @@
 //! new version builds something else although the user asks for the same, the old template and
 //! files stay. A change of the spec brings the new ones along if the pods restart for it anyway.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use kube::ResourceExt as _;
@@ -36,12 +37,23 @@ pub(super) fn build_effective(
     let sets = objects.stateful_sets.iter_mut();
     for (set, map) in sets.zip(&mut objects.config_maps) {
         let name = set.name_any();
-        let Some((built, live)) = (objects.records.get_mut(&name)).zip(observed.records.get(&name))
-        else {
+        let Some(built) = objects.records.get_mut(&name) else {
+            continue;
+        };
+        // A new group waits with the others.
+        let like_others = || {
+            let other = observed.other_group_record(&cluster.name, &name)?;
+            Some(Cow::Owned(StatefulSetRecord {
+                applied: built.applied.clone().with_images_of(&other.applied),
+                ..StatefulSetRecord::default()
+            }))
+        };
+        let own = observed.records.get(&name).map(Cow::Borrowed);
+        let Some(live) = own.or_else(like_others) else {
             continue;
         };
         let new_files = map.data.get_or_insert_default();
-        let files = pinned_files(new_files, live, observed.config_files.get(&name));
+        let files = pinned_files(new_files, &live, observed.config_files.get(&name));
         let hashes = config_hashes(Some(&files));
         let (new, old) = (&built.applied, &live.applied);
         if new.template == old.template && new.config_hashes == hashes {

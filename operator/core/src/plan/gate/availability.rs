@@ -6,7 +6,7 @@ use crate::api::{BrokerStatusRole, ClusterMode};
 use crate::build::{PERMISSION, allows_writes, configured_role};
 use crate::names;
 use crate::plan::group::{ObservedBrokerGroup, ObservedRaftGroup};
-use crate::plan::{DesiredPod, ObservedPod, OutdatedPod, failover};
+use crate::plan::{DesiredPod, ObservedPod, OutdatedPod, PodRestart, failover};
 use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
 
 /// Whether a group takes messages.
@@ -136,7 +136,11 @@ impl SafetyGate<'_> {
         ))
     }
 
-    pub(super) fn fence_keeps_queues(&self, pod: &str) -> Result<(), StepBlocker> {
+    pub(super) fn fence_keeps_queues(
+        &self,
+        pod: &str,
+        restarts: &[PodRestart],
+    ) -> Result<(), StepBlocker> {
         let group = names::group_of(pod).and_then(|group| self.group(group));
         // While no name server answers, clients keep their routes and no slave is ready.
         let is_serving = |group: &&ObservedBrokerGroup| {
@@ -154,10 +158,17 @@ impl SafetyGate<'_> {
         let hands_over = can_elect
             && self.cluster.broker.fenced.contains(pod)
             && failover::successor(self.cluster, self.observed, group).is_some();
+        let is_of_other_group = |restart: &&PodRestart| {
+            names::group_of(&restart.pod).is_some_and(|other| other != group.group)
+        };
         let until = match self.awaited_group(group.group) {
             _ if hands_over => "it has handed over".to_owned(),
             Some(other) => format!("{} takes messages", self.name(other)),
-            None => return Ok(()),
+            // The next plan sees whether that group takes messages without this pod.
+            None => match restarts.iter().find(is_of_other_group) {
+                Some(restart) => format!("{} is restarted", restart.pod),
+                None => return Ok(()),
+            },
         };
         StepRisk::LastWritableQueue.waits(format!("{pod} stops taking messages when {until}"))
     }

@@ -494,6 +494,7 @@ fn reconcile_after(
     }
     let next = plan(cluster, seen);
     seen.stateful_sets.clone_from(&next.objects.stateful_sets);
+    seen.records.clone_from(&next.objects.records);
     next
 }
 
@@ -518,6 +519,8 @@ fn an_entry_that_is_older_than_the_loss_gives_up_no_group() {
     let not_created_yet = observed(&groups(1, json!({})), &[&[]]);
     for mut seen in [healthy, not_created_yet] {
         reconcile_after(0, &with_lost_entry(2), &mut seen);
+        // The new group has opened since.
+        seen.records.get_mut("demo-broker-1").unwrap().close_reason = None;
         seen.pods.retain(|pod| pod.name != "demo-broker-1-0");
         let smaller = with_lost_entry(1);
         for seconds in [0, 10 * MIN_ABSENCE_SECONDS] {

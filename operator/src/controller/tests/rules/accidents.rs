@@ -1,6 +1,8 @@
 //! Accidents that were seen on a real Kubernetes, and other ways to the same states. The rules and
 //! remedies of the seeded histories decide about them.
 
+use operator_core::build::{ANNOTATION_IGNORE, ANNOTATION_RESTART};
+
 use super::events::HistoryEvent::LimitPods;
 use super::events::UPDATE_INTERRUPTIONS;
 use super::*;
@@ -160,6 +162,36 @@ fn an_image_that_has_failed_its_check_reaches_no_pod() {
 }
 
 #[test]
+fn a_cluster_wakes_up_with_everything_but_an_unchecked_image() {
+    play("multi-master", json!({}), async |history| {
+        history.change("hibernated", json!(true)).await?;
+        history.edit_spec("image.tag", json!("bad"));
+        history.change("security.authentication", json!({})).await?;
+        history.change("hibernated", Value::Null).await?;
+        assert_eq!(history.tags(), ["v1".to_owned()].into());
+        let broker = history.fake.get("pods", "demo-broker-0-0").unwrap();
+        assert!(broker.to_string().contains("AUTHORIZATION_ENABLED"));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_fence_waits_for_the_restart_of_the_other_group() {
+    let two = json!({"broker": {"groups": 2}});
+    play("multi-master", two, async |history| {
+        annotate(
+            &history.fake,
+            "demo-broker-1-0",
+            ANNOTATION_RESTART,
+            "in-turn",
+        );
+        history
+            .change("broker.fenced", json!(["demo-broker-0-0"]))
+            .await
+    });
+}
+
+#[test]
 fn a_group_that_is_added_while_nothing_runs_gets_the_topics() {
     play("multi-master", json!({}), async |history| {
         history.change("hibernated", json!(true)).await?;
@@ -209,12 +241,7 @@ fn an_ignored_member_still_counts_for_the_majority() {
     play("dledger", json!({}), async |history| {
         history.fake.lose_node_of(&["demo-broker-0-2"]);
         history.step(STEP_TIME).await?;
-        annotate(
-            &history.fake,
-            "demo-broker-0-2",
-            "rocketcluster.io/ignore",
-            "true",
-        );
+        annotate(&history.fake, "demo-broker-0-2", ANNOTATION_IGNORE, "true");
         history.wait().await?;
         assert!(!history.fake.evict("demo-broker-0-1"));
         Ok(())
@@ -230,7 +257,8 @@ fn a_cluster_keeps_its_version_until_somebody_asks() {
             history.check_update_policy(interruption).await
         });
     }
-    play("multi-master", manual, async |history| {
+    let unchecked = json!({"updates": {"policy": "Manual", "skipImageCheck": true}});
+    play("multi-master", unchecked, async |history| {
         history.upgrade_operator();
         history.edit_spec("broker.groups", json!(2));
         history.come_to_rest().await?;

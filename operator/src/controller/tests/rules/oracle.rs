@@ -530,14 +530,12 @@ impl History {
         for set in (0..3).map(|group| format!("demo-broker-{group}")) {
             let now = state.volumes_of(&set);
             let before = self.model.volumes.insert(set.clone(), now.clone());
-            let was_used = before.as_ref().is_some_and(|before| !before.is_empty());
-            let is_empty =
-                now.is_empty() || was_used && before.is_some_and(|b| b.is_disjoint(&now));
-            if is_empty {
+            if now.is_empty() || before.is_some_and(|b| !b.is_empty() && b.is_disjoint(&now)) {
+                let tables = state.stores.tables.get(&set);
+                self.model.has_lost_volumes |= (state.all_of("statefulsets"))
+                    .any(|(name, _)| *name == set)
+                    && tables.is_some_and(|own| own.topics.contains_key(HAND_MADE_TOPIC));
                 state.empty_group(&set);
-            }
-            if was_used && is_empty && state.all_of("statefulsets").any(|(name, _)| *name == set) {
-                self.model.has_lost_volumes = true;
             }
             if state.master_of(&set).is_some() {
                 let now = clock::simulated().unwrap().as_second();
