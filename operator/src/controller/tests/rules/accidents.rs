@@ -250,15 +250,15 @@ fn an_ignored_member_still_counts_for_the_majority() {
 
 #[test]
 fn a_cluster_keeps_its_version_until_somebody_asks() {
-    let manual = json!({"updates": {"policy": "Manual"}});
+    // The check of a new image would hide a part of the update.
+    let manual = json!({"updates": {"policy": "Manual", "skipImageCheck": true}});
     for interruption in UPDATE_INTERRUPTIONS {
         play("multi-master", manual.clone(), async |history| {
             history.upgrade_operator();
             history.check_update_policy(interruption).await
         });
     }
-    let unchecked = json!({"updates": {"policy": "Manual", "skipImageCheck": true}});
-    play("multi-master", unchecked, async |history| {
+    play("multi-master", manual, async |history| {
         history.upgrade_operator();
         history.edit_spec("broker.groups", json!(2));
         history.come_to_rest().await?;

@@ -357,6 +357,8 @@ impl History {
                 if let Some(set) = self.pick(&self.fake.names("statefulsets")) {
                     let replicas = self.pick(&[0, 0, 1, 2, 4]).unwrap();
                     self.scale_by_hand(&set, replicas);
+                    // Kubernetes is usually faster than the operator.
+                    return self.run_kubernetes();
                 }
             }
             (LimitPods, _) => self.limit_pods(),
