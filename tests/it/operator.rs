@@ -341,6 +341,32 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
         )
         .changes
     };
+    // What the broker refuses keeps no permission alive, and no quota away.
+    let deny = json!({"resource": "Topic:b", "actions": ["Pub"], "decision": "Deny"});
+    let invalid = json!({"resource": "Topic:a-*", "actions": ["Pub"], "decision": "Deny", "sourceIps": ["nowhere"]});
+    let wide = user(json!({"publish": ["a-*", "a-b-*", "c"], "permissions": [deny]}));
+    for (permissions, password, left) in [
+        (
+            json!([invalid]),
+            "a-long-password".to_owned(),
+            &["Topic:a-b-*", "Topic:b"][..],
+        ),
+        (json!([]), "x".repeat(256), &["Topic:a-b-*"]),
+    ] {
+        let change = changes(&wide).await;
+        brokers.change(&address, &change).await.unwrap();
+        let quota = json!({"connections": left.len()});
+        let mut narrow =
+            user(json!({"publish": ["a-b-*"], "permissions": permissions, "quota": quota}));
+        narrow.set_password(&password);
+        let change = changes(&narrow).await;
+        assert!(brokers.change(&address, &change).await.unwrap_err().refused);
+        let row = changes(&narrow).await.remove(0).before.unwrap();
+        let account = row.as_user().unwrap();
+        let resources = Vec::from_iter(account.permissions.iter().map(|e| &*e.resource));
+        assert_eq!(resources, left);
+        assert_eq!(json!(account.info.quota), quota);
+    }
     for spec in [
         json!({"publish": ["invoices", "audit-*"], "consume": ["invoices"], "consumerGroups": ["*"]}),
         json!({"publish": ["invoices"], "permissions": [{"resource": "Cluster:*", "actions": ["Get", "List"], "sourceIps": ["10.0.0.0/8"]}]}),

@@ -20,6 +20,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time
 use protocol::body::{PERM_READ, PERM_WRITE, PolicyEntryInfo};
 use protocol::constants::{PLACEMENT_BROKER, PLACEMENT_CLUSTER};
 use protocol::quota::Quota;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
 use self::accounts::UserSecretOptions;
 pub use self::patch::{BrokerMetadataEntry, UserAccount};
@@ -90,6 +92,8 @@ pub struct DesiredMetadata {
     pub is_tenant: bool,
     /// Whether its name has not been recorded for its namespace before: see [`tenants`].
     has_new_claim: bool,
+    /// Whether it stands in for an object that cannot be read: see [`placeholder`].
+    pub is_placeholder: bool,
     pub uid: Option<String>,
     pub created: Option<Time>,
     pub generation: Option<i64>,
@@ -250,6 +254,7 @@ fn declaration(
         namespace: meta.namespace.clone().unwrap_or_default(),
         is_tenant: cluster.namespace.is_some() && cluster.namespace != meta.namespace,
         has_new_claim: false,
+        is_placeholder: false,
         uid: meta.uid.clone(),
         created: meta.creation_timestamp.clone(),
         generation: meta.generation,
@@ -349,6 +354,26 @@ fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
     all.into_values().collect()
 }
 
+/// The cluster of an object that cannot be read, and what stands in for the object: it owns the name
+/// and keeps what is recorded about it, but changes nothing. `None` if not even the cluster and the
+/// name can be read.
+pub fn placeholder<K: MetadataCustomResource + DeserializeOwned>(
+    metadata: &ObjectMeta,
+    spec: &Value,
+) -> Option<(ClusterReference, DesiredMetadata)> {
+    let name = K::KIND.name_field().strip_prefix("spec.")?;
+    let mut known = json!({"clusterRef": spec["clusterRef"], name: spec[name]});
+    if spec["whenDeleted"] == json!(VolumeRetentionPolicy::Delete) {
+        known["whenDeleted"] = spec["whenDeleted"].clone();
+    }
+    let object: K = serde_json::from_value(json!({"metadata": metadata, "spec": known})).ok()?;
+    let declaration = DesiredMetadata {
+        is_placeholder: true,
+        ..object.declaration()
+    };
+    Some((object.cluster().clone(), declaration))
+}
+
 /// The first user of a cluster, whose name and password are in a Secret. No object may have the
 /// same name.
 pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata {
@@ -357,6 +382,7 @@ pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata
         namespace: String::new(),
         is_tenant: false,
         has_new_claim: false,
+        is_placeholder: false,
         uid: None,
         // This makes it the oldest.
         created: None,
@@ -407,6 +433,8 @@ pub struct BrokerGroupMetadata {
     pub in_use: BTreeMap<String, i32>,
     /// It is being removed, so nothing new is created there.
     pub leaves: bool,
+    /// The status that lists it is behind the spec, so the cluster is about to have other groups.
+    pub is_outdated: bool,
     /// The ordered topics that belong here, and those that do not: see [`place_ordered_topics`].
     pub placed: BTreeSet<String>,
     pub without: BTreeSet<String>,
@@ -419,6 +447,7 @@ impl BrokerGroupMetadata {
             table,
             in_use: BTreeMap::new(),
             leaves: false,
+            is_outdated: false,
             placed: BTreeSet::new(),
             without: BTreeSet::new(),
         }
@@ -471,7 +500,7 @@ pub fn plan(
     // It must not keep the account of a deleted object alive, nor take another one along.
     owners.retain(|_, owner| !owner.lacks_account());
     let mut plan = MetadataReconcilePlan::default();
-    for (name, owner) in &owners {
+    for (name, owner) in owners.iter().filter(|(_, owner)| !owner.is_placeholder) {
         if owner.when_deleted == VolumeRetentionPolicy::Delete {
             plan.notes.insert((*name).to_owned());
         }
@@ -484,8 +513,7 @@ pub fn plan(
                 && !broker.placed.contains(*name)
                 || broker.without.contains(*name)
                 || awaits_all_groups(owner, brokers);
-            let is_impossible = owner.lacks_password()
-                && (before.is_none() || owner.problem.is_some())
+            let is_impossible = owner.lacks_password() && before.is_none()
                 || owner.patch.conflicting_cleanup_policy(before).is_some();
             if before.is_none() && is_left_out || is_impossible {
                 continue;
@@ -503,10 +531,17 @@ pub fn plan(
             }
         }
     }
-    for name in noted
-        .iter()
-        .filter(|name| !owners.contains_key(name.as_str()))
-    {
+    for name in noted {
+        let owner = owners.get(accounts::split(name).0);
+        if let Some(owner) = owner.filter(|owner| owner.is_placeholder) {
+            if owner.when_deleted == VolumeRetentionPolicy::Delete {
+                plan.notes.insert(name.clone());
+            }
+            continue;
+        }
+        if owners.contains_key(name.as_str()) {
+            continue;
+        }
         plan.notes.insert(name.clone());
         let has = |broker: &&BrokerGroupMetadata| broker.row(name).is_some();
         plan.deletions.push(PlannedMetadataDeletion {

@@ -18,7 +18,7 @@ use super::status::{now, patch};
 use super::warn;
 
 /// Like kube's type of this name, it lets a list or a watch go on after an object that cannot be
-/// read. It also refuses unknown fields of the spec, and keeps the status of such an object.
+/// read. It also refuses unknown fields of the spec, and keeps spec and status of such an object.
 #[derive(Clone, Debug)]
 pub struct DeserializeGuard<K>(pub Result<K, UnreadableObject>);
 
@@ -27,6 +27,7 @@ pub struct DeserializeGuard<K>(pub Result<K, UnreadableObject>);
 pub struct UnreadableObject {
     pub error: String,
     pub metadata: ObjectMeta,
+    pub spec: Value,
     pub status: Value,
 }
 
@@ -38,6 +39,7 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for DeserializeGuard<K> {
             Err(error) => Err(UnreadableObject {
                 error: error.to_string(),
                 metadata: ObjectMeta::deserialize(&object["metadata"]).map_err(D::Error::custom)?,
+                spec: object["spec"].clone(),
                 status: object["status"].clone(),
             }),
         }))
@@ -95,6 +97,7 @@ where
         error,
         metadata,
         status,
+        ..
     } = object.0.as_ref().err()?;
     let message = format!(
         "{error}. Nothing is changed for this object: correct it, or upgrade the operator, which has version {}",

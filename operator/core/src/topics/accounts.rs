@@ -54,6 +54,12 @@ pub fn predecessors(account: &str) -> impl Iterator<Item = String> {
     (1..generation).map(move |earlier| name(user, earlier))
 }
 
+/// The same for all later generations.
+pub(super) fn successors(account: &str) -> impl Iterator<Item = String> {
+    let (user, generation) = split(account);
+    (generation + 1..=MAX_RENEWAL_GENERATION).map(move |later| name(user, later))
+}
+
 impl DesiredMetadata {
     /// The accounts that all brokers had last for this very object. Only it may get their
     /// passwords. A tenant may be able to write its status, so it can name no other user's.

@@ -29,7 +29,10 @@ pub fn place_ordered_topics(
         let is_wanted = owners.contains_key(name.as_str()) || may_exist(brokers, name);
         is_wanted && !groups.is_empty()
     });
-    for (name, owner) in owners {
+    for (name, owner) in owners
+        .into_iter()
+        .filter(|(_, owner)| !owner.is_placeholder)
+    {
         let rows = Vec::from_iter(brokers.iter().filter_map(|broker| broker.row(name)));
         let recorded = placements.remove(name);
         let has_keys =
@@ -39,11 +42,12 @@ pub fn place_ordered_topics(
         }
         let may_move = rebalanced.iter().any(|topic| topic == name);
         let spreads = may_move || !has_keys && recorded.is_none();
+        let is_decided = all_answer && (may_move || !is_outdated(brokers));
         let mut groups = recorded.unwrap_or_default();
         for broker in &mut *brokers {
             if may_move && broker.leaves {
                 groups.remove(&broker.name);
-            } else if broker.row(name).is_some() || spreads && all_answer && !broker.leaves {
+            } else if broker.row(name).is_some() || spreads && is_decided && !broker.leaves {
                 groups.insert(broker.name.clone());
             }
             if groups.contains(&broker.name) {
@@ -63,21 +67,29 @@ pub(super) fn may_exist(brokers: &[BrokerGroupMetadata], name: &str) -> bool {
     (brokers.iter()).any(|broker| broker.table.is_err() || broker.row(name).is_some())
 }
 
+fn is_outdated(brokers: &[BrokerGroupMetadata]) -> bool {
+    brokers.iter().any(|broker| broker.is_outdated)
+}
+
 fn is_ordered(row: &BrokerMetadataEntry) -> bool {
     row.as_topic()
         .is_some_and(|topic| TopicSummary::from(topic).ordered)
 }
 
 /// Whether the creation of an ordered topic has to wait. A group that does not answer may have it
-/// already, and then other queues would move its keys.
+/// already, and then other queues would move its keys. A new one also waits until the groups of the
+/// spec are known, because it stays on those that it gets first.
 pub(super) fn awaits_all_groups(
     declaration: &DesiredMetadata,
     brokers: &[BrokerGroupMetadata],
 ) -> bool {
     let name = &declaration.name;
-    brokers.iter().any(|broker| broker.table.is_err())
-        && (brokers.iter().any(|broker| broker.placed.contains(name))
-            || is_ordered(&declaration.patch.apply(name, None, None)))
+    let some_are_away = brokers.iter().any(|broker| broker.table.is_err());
+    if brokers.iter().any(|broker| broker.placed.contains(name)) {
+        return some_are_away;
+    }
+    (some_are_away || is_outdated(brokers))
+        && is_ordered(&declaration.patch.apply(name, None, None))
 }
 
 /// An ordered topic as another group has it. An adopted topic has settings that its object lacks,

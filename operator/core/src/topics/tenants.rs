@@ -182,6 +182,7 @@ impl<'a> Tenants<'a> {
         for owner in owners.extract_if(.., |owner| !owner.is_tenant) {
             claims.remove(&owner.name);
         }
+        owners.retain(|owner| !owner.is_placeholder);
         owners.sort_by_key(|owner| owner.rank());
         // Names and queues, by namespace.
         let mut usage: BTreeMap<String, (i32, i32)> = BTreeMap::new();
@@ -283,9 +284,15 @@ fn is_allowed(entry: &PolicyEntryInfo, prefix: &str) -> bool {
     entry.decision == "Deny" || is_own && actions.all(|a| ALLOWED_ACTIONS.contains(&a.as_str()))
 }
 
+/// The other accounts of the users with new claims, whose rows [`check_new_users`] needs.
+pub fn accounts_to_check(users: &[DesiredMetadata]) -> impl Iterator<Item = String> {
+    let new = (users.iter()).filter(|user| user.has_new_claim && !user.lacks_password());
+    new.flat_map(|user| accounts::predecessors(&user.name).chain(accounts::successors(&user.name)))
+}
+
 /// Ends the new claims of users whose accounts the brokers have already, unless the user knows the
-/// password. `users` have the names and passwords of their accounts, and `brokers` the rows of these
-/// and all earlier ones. Returns the names whose accounts must not be touched.
+/// password of the latest one. `users` have the names and passwords of their accounts.
+/// Returns the names whose accounts must not be touched.
 pub fn check_new_users(
     users: &mut [DesiredMetadata],
     brokers: &[BrokerGroupMetadata],
@@ -334,7 +341,10 @@ fn check_account(
     } else {
         (rows.iter()).all(|row| row.info.password.as_deref() == Some(password))
     };
-    is_free_or_own.then_some(()).ok_or_else(|| taken(account))
+    let is_latest = !accounts::successors(account).any(|later| may_exist(brokers, &later));
+    (is_free_or_own && is_latest)
+        .then_some(())
+        .ok_or_else(|| taken(account))
 }
 
 fn taken(account: &str) -> MetadataProblem {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use admin::{AdminClient, Result};
+use admin::{AdminClient, AdminError, Result};
 use operator_core::topics::{BrokerMetadataEntry, BrokerMetadataTable, UserAccount};
 use protocol::body::{AclInfo, PolicyInfo, UserInfo};
 
@@ -45,6 +45,9 @@ pub(super) async fn read(
 }
 
 /// Creates or changes a user. New permissions are granted before old ones are revoked.
+///
+/// If the broker refuses the password or the new permissions, the quota is set and old permissions
+/// are revoked anyway. Otherwise a tenant could keep what it may not have any more.
 pub(super) async fn write(
     admin: &AdminClient,
     broker: &str,
@@ -54,14 +57,18 @@ pub(super) async fn write(
     if before.is_none() {
         admin.create_user(broker, &after.info).await?;
     }
+    let mut refusal = None;
     // Upstream's brokers ignore the status of a new user.
     if before.is_none_or(|before| before.info != after.info) {
         // Without the field, the broker would keep a quota that is to be removed.
-        let info = UserInfo {
+        let mut info = UserInfo {
             quota: Some(after.info.quota.unwrap_or_default()),
             ..after.info.clone()
         };
-        admin.update_user(broker, &info).await?;
+        if is_refused(admin.update_user(broker, &info).await, &mut refusal)? {
+            info.password = None;
+            admin.update_user(broker, &info).await?;
+        }
     }
     let subject = format!("{SUBJECT_PREFIX}{}", after.info.username);
     let mut old = before.map_or(&[][..], |before| &before.permissions);
@@ -72,6 +79,7 @@ pub(super) async fn write(
     }
     let new = &after.permissions;
     let entries: Vec<_> = new.iter().filter(|e| !old.contains(e)).cloned().collect();
+    let mut is_granted = true;
     if !entries.is_empty() {
         let acl = AclInfo {
             subject: Some(subject.clone()),
@@ -80,12 +88,31 @@ pub(super) async fn write(
                 policy_type: None,
             }],
         };
-        admin.grant(broker, &acl).await?;
+        is_granted = !is_refused(admin.grant(broker, &acl).await, &mut refusal)?;
     }
-    for resource in old.iter().map(|entry| &entry.resource) {
-        if new.iter().all(|entry| entry.resource != *resource) {
-            admin.revoke(broker, &subject, Some(resource)).await?;
+    for entry in old {
+        let stays = if is_granted {
+            new.iter().any(|other| other.resource == entry.resource)
+        } else {
+            // What was refused may have been meant to replace a denial.
+            new.contains(entry) || entry.decision == "Deny"
+        };
+        if !stays {
+            admin
+                .revoke(broker, &subject, Some(&entry.resource))
+                .await?;
         }
     }
-    Ok(())
+    refusal.map_or(Ok(()), Err)
+}
+
+/// Keeps the first refusal for later. Other errors are returned.
+fn is_refused(result: Result<()>, first: &mut Option<AdminError>) -> Result<bool> {
+    match result {
+        Err(refusal @ AdminError::Refused { .. }) => {
+            first.get_or_insert(refusal);
+            Ok(true)
+        }
+        other => other.map(|()| false),
+    }
 }

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
+use kube::{Resource as _, ResourceExt as _};
 use operator_core::api::MetadataResourceStatus;
-use operator_core::topics::{DesiredMetadata, MetadataResourceKind};
+use operator_core::topics::{self, DesiredMetadata, MetadataResourceKind};
 
 use super::KubeMetadataResource;
 use super::pass::MetadataCheckpoint;
@@ -283,19 +283,20 @@ impl MetadataCacheWriter {
     }
 }
 
-/// What an object declares. `None` if it cannot be read, or is being deleted: its topic then goes
-/// as if the object were gone already.
+/// What an object declares, or its [`topics::placeholder`]. `None` if it has neither, or is being
+/// deleted: its topic then goes as if the object were gone already.
 pub(super) fn declared<K: KubeMetadataResource>(
     object: &DeserializeGuard<K>,
 ) -> Option<(MetadataSetKey, DesiredMetadata)> {
-    let namespace = object.namespace().unwrap_or_default();
-    let object = object.0.as_ref().ok()?;
-    let cluster = object.cluster();
+    let (cluster, declaration) = match &object.0 {
+        Ok(object) => (object.cluster().clone(), object.declaration()),
+        Err(object) => topics::placeholder::<K>(&object.metadata, &object.spec)?,
+    };
     let key = MetadataSetKey {
         kind: K::KIND,
-        namespace: cluster.namespace.clone().unwrap_or(namespace),
-        cluster: cluster.name.clone(),
+        namespace: cluster.namespace.or(object.namespace()).unwrap_or_default(),
+        cluster: cluster.name,
     };
     let stays = object.meta().deletion_timestamp.is_none();
-    stays.then(|| (key, object.declaration()))
+    stays.then_some((key, declaration))
 }

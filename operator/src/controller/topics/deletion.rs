@@ -40,11 +40,11 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
         .flatten()
         .map(|d| (&d.uid, d.generation))
         .collect();
-    // `None` if an object cannot be read, which may be the one that is missed.
+    // `None` if an object cannot be identified, which may be the one that is missed.
     let unknown_names = |listed: ListedMetadataResources| {
         let unknown = (listed.declared.iter())
             .filter(|object| !known.contains(&(&object.uid, object.generation)));
-        (!listed.some_unreadable).then(|| unknown.map(|object| object.name.clone()).collect())
+        (!listed.some_unidentified).then(|| unknown.map(|object| object.name.clone()).collect())
     };
     let is_gone = |planned: &PlannedMetadataDeletion, unknown: &Option<BTreeSet<String>>| {
         (unknown.as_ref()).is_some_and(|names| !names.contains(accounts::split(&planned.name).0))

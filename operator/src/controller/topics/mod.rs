@@ -200,7 +200,7 @@ fn watch<K: KubeMetadataResource>(
         })
 }
 
-/// An object that cannot be read belongs to no cluster, so no reconcile writes its status.
+/// No reconcile writes the status of an object that cannot be read: it may belong to no cluster.
 async fn report_unreadable<K: KubeMetadataResource>(
     context: Arc<ReconcileContext>,
     event: watcher::Result<watcher::Event<DeserializeGuard<K>>>,
@@ -341,8 +341,8 @@ async fn objects<K: KubeMetadataResource>(
 #[derive(Default)]
 struct ListedMetadataResources {
     declared: Vec<DesiredMetadata>,
-    /// Whether an object in the namespace cannot be read. It may belong to this cluster.
-    some_unreadable: bool,
+    /// Whether the cluster or the name of an object in the namespace cannot be read.
+    some_unidentified: bool,
 }
 
 /// Asks the API server for the objects of a namespace, or of all, as they are now.
@@ -358,8 +358,18 @@ async fn list_resources<K: KubeMetadataResource>(
         let page = api.list(&params).await;
         let page = page.during(|| format!("list {}", K::plural(&())))?;
         for object in &page.items {
-            listed.some_unreadable |= object.0.is_err();
-            let own = cache::declared(object).filter(|(set, _)| set == key);
+            let declared = cache::declared(object);
+            if declared.is_none() && object.meta().deletion_timestamp.is_none() {
+                let (kind, name) = (K::KIND.resource(), object.name_any());
+                tracing::warn!(
+                    namespace,
+                    kind,
+                    name,
+                    "cluster or name not readable: deletions wait"
+                );
+                listed.some_unidentified = true;
+            }
+            let own = declared.filter(|(set, _)| set == key);
             listed.declared.extend(own.map(|(_, declared)| declared));
         }
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
@@ -426,7 +436,9 @@ async fn write_statuses<K: KubeMetadataResource>(
     mut statuses: Vec<(&DesiredMetadata, MetadataResourceStatus)>,
 ) -> Result<BTreeSet<String>, Error> {
     let mut failed = BTreeSet::new();
-    statuses.retain(|(object, status)| object.status.as_ref() != Some(status));
+    statuses.retain(|(object, status)| {
+        !object.is_placeholder && object.status.as_ref() != Some(status)
+    });
     for chunk in statuses.chunks(STATUS_CONCURRENCY) {
         let mut writes = Vec::new();
         for (object, status) in chunk {

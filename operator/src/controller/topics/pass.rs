@@ -212,6 +212,9 @@ impl<'a> MetadataPass<'a> {
                 .chain(&users.superseded)
                 .cloned(),
         );
+        if kind == MetadataResourceKind::User {
+            names.extend(tenants::accounts_to_check(&declared));
+        }
         let mut brokers = read_brokers(shared, cluster, kind, &declared, &names).await;
         match kind {
             MetadataResourceKind::Topic => {
@@ -329,7 +332,13 @@ async fn read_brokers(
     let read = (masters.iter())
         .map(|(name, master)| read_group(&*shared.brokers, kind, name, master, declared, names));
     let mut brokers = future::join_all(read).await;
+    // After a failed reconcile, the status has the new generation and the old groups.
+    let is_outdated = status.observed_generation != cluster.metadata.generation
+        || (cluster.spec.broker.groups).is_some_and(|groups| {
+            usize::try_from(groups).is_ok_and(|groups| groups > status.broker_groups.len())
+        });
     for broker in &mut brokers {
+        broker.is_outdated = is_outdated;
         broker.leaves = (status.scale_in.as_ref()).is_some_and(|row| row.group == broker.name);
     }
     brokers

@@ -5,6 +5,7 @@ mod credentials;
 mod placement;
 mod speed;
 mod tenants;
+mod unreadable;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Mutex;
@@ -187,7 +188,8 @@ fn setup() -> (
     fake.user_applies("demo", json!({"mode": "multi-master"}));
     let groups = json!([{"name": "broker-0", "masterAddress": "a"}, {"name": "broker-1", "masterAddress": "b"}]);
     fake.edit("rocketclusters", "demo", |o| {
-        o["status"]["brokerGroups"] = groups
+        o["status"]["brokerGroups"] = groups;
+        o["status"]["observedGeneration"] = o["metadata"]["generation"].clone();
     });
     let memory = Arc::new(FakeMetadataAdmin::default());
     let shared = shared(&fake, &memory);

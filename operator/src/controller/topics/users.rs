@@ -184,7 +184,7 @@ impl UserAccounts {
         let mut current = HashMap::new();
         for user in users.iter_mut() {
             // An object that does not count gets no Secret.
-            if owners[&*user.name].id() == user.id() {
+            if owners[&*user.name].id() == user.id() && !user.is_placeholder {
                 current.insert(user.name.clone(), found.add(&source, user).await?);
             }
         }

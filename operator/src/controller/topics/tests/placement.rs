@@ -10,6 +10,7 @@ fn set_groups(fake: &FakeKube, addresses: &[&str]) {
         let row =
             |(group, address)| json!({"name": format!("broker-{group}"), "masterAddress": address, "replicas": 1, "readyReplicas": 1});
         o["status"]["brokerGroups"] = addresses.iter().enumerate().map(row).collect();
+        o["status"]["observedGeneration"] = o["metadata"]["generation"].clone();
     });
 }
 
@@ -124,5 +125,32 @@ async fn a_rebalanced_topic_keeps_its_new_groups() {
         lose(&memory, &["c"]);
         reconcile_once(&fake, &shared).await.unwrap();
         assert_eq!(holders(&memory), "abc");
+    }
+}
+
+#[tokio::test]
+async fn a_new_ordered_topic_waits_until_the_status_has_the_groups_of_the_spec() {
+    // A reconcile that fails reports the new generation with the old groups.
+    for (groups, has_failed) in [(&["a"][..], false), (&["a", "b", "c"], true)] {
+        let (fake, memory, shared) = setup();
+        fake.edit("rocketclusters", "demo", |o| {
+            o["spec"]["broker"]["groups"] = json!(groups.len());
+            o["status"]["observedGeneration"] = json!(1 + i32::from(has_failed));
+        });
+        apply_orders(&fake, json!({"messageType": "FIFO"}));
+        reconcile_once(&fake, &shared).await.unwrap();
+        assert_eq!(ready(&fake, TOPICS, "orders"), "False WaitsForBrokers");
+        assert_eq!(holders(&memory), "");
+        set_groups(&fake, groups);
+        reconcile_once(&fake, &shared).await.unwrap();
+        assert_eq!(holders(&memory), groups.concat());
+
+        // One that has its groups does not wait.
+        fake.edit("rocketclusters", "demo", |o| {
+            o["spec"]["broker"]["groups"] = json!(4)
+        });
+        lose(&memory, &["a"]);
+        reconcile_once(&fake, &shared).await.unwrap();
+        assert_eq!(holders(&memory), groups.concat());
     }
 }

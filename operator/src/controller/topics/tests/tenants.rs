@@ -352,3 +352,71 @@ async fn one_more_topic_of_a_tenant_costs_one_more_write() {
         0
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_user_with_an_unusable_secret_loses_what_its_tenant_loses() {
+    let rig = TenantRig::new(json!({})).await;
+    rig.apply(USERS, "t-b-app", json!({"publish": ["t-*", "t-b-*"]}));
+    rig.reconcile().await;
+    let password = rig.account("t-b-app").info.password;
+    rig.fake.edit(SECRETS, "t-b-app-rocketmq-user", |o| {
+        o["metadata"]["labels"] = json!({});
+    });
+    tokio::time::advance(users::CACHE_TTL).await;
+    let quota = json!({"perUser": {"connections": 1}});
+    rig.grant(json!([{"namespace": "team", "prefix": "t-b-", "quota": quota}]));
+    assert_eq!(rig.ready(USERS, "t-b-app").await, "False SecretNotUsable");
+    let account = rig.account("t-b-app");
+    let resources = Vec::from_iter(account.permissions.iter().map(|p| &*p.resource));
+    assert_eq!(resources, ["Topic:t-b-*"]);
+    assert_eq!(json!(account.info.quota), quota["perUser"]);
+    assert_eq!(account.info.password, password);
+}
+
+#[tokio::test]
+async fn a_renewed_user_whose_object_is_late_is_not_taken_over() {
+    let rig = TenantRig::new(json!({})).await;
+    let renewed = json!({"passwordRenewal": {"generation": 2}});
+    rig.apply("rocketusers", "t-ops", renewed.clone());
+    rig.reconcile().await;
+    let account = rig.account("t-ops@2");
+    rig.fake.remove("rocketusers", "t-ops");
+    rig.fake.remove("configmaps", RECORD);
+    for spec in [json!({}), renewed] {
+        rig.apply(USERS, "t-ops", spec);
+        assert_eq!(rig.ready(USERS, "t-ops").await, "False NotAllowed");
+        assert_eq!(rig.names(), ["t-ops@2=null"]);
+        assert_eq!(rig.account("t-ops@2"), account);
+    }
+}
+
+#[tokio::test]
+async fn an_unreadable_object_keeps_its_claim_and_gets_no_new_one() {
+    let rig = TenantRig::new(json!({"topics": 1})).await;
+    rig.apply(TOPICS, "t-a", json!({"future": true}));
+    rig.apply(TOPICS, "t-b", json!({}));
+    assert_eq!(rig.ready(TOPICS, "t-b").await, "True AsAsked");
+    rig.apply(TOPICS, "t-b", json!({"future": true}));
+    for broker in ["a", "b"] {
+        rig.brokers.answer(broker, BTreeMap::clear).unwrap();
+    }
+    rig.reconcile().await;
+    rig.apply(TOPICS, "t-a", json!({}));
+    assert_eq!(rig.ready(TOPICS, "t-a").await, "False QuotaExceeded");
+}
+
+#[tokio::test]
+async fn an_unreadable_user_keeps_only_its_own_accounts_and_only_while_it_has_a_grant() {
+    let rig = TenantRig::with_objects().await;
+    rig.apply("rocketusers", "t-ops", json!({}));
+    rig.reconcile().await;
+    rig.fake.remove("rocketusers", "t-ops");
+    for name in ["t-app", "t-ops"] {
+        rig.apply(USERS, name, json!({"future": true}));
+    }
+    rig.reconcile().await;
+    assert_eq!(rig.names(), ALL);
+    rig.grant(json!([]));
+    rig.reconcile().await;
+    assert_eq!(rig.names(), ALL[1..]);
+}
