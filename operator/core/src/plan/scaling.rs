@@ -396,9 +396,15 @@ impl ScalingPlanner<'_> {
         own: &BrokerMetadataInventory,
         others: &[(i32, String, Arc<BrokerMetadataInventory>)],
     ) -> Vec<PlannedMetadataCopy> {
-        let may_spread = |name: &String, topic: &TopicSummary| {
-            topic.logical_queues.is_none()
-                && (!topic.ordered || self.cluster.broker.rebalance_topics.contains(name))
+        // A change of a topic may not have reached all groups yet.
+        let may_spread = |name: &String| {
+            let mut copies = others
+                .iter()
+                .filter_map(|(.., other)| other.topics.get(name));
+            copies.all(|topic| {
+                topic.logical_queues.is_none()
+                    && (!topic.ordered || self.cluster.broker.rebalance_topics.contains(name))
+            })
         };
         let mut topics: BTreeSet<&String> = own.topics.keys().collect();
         let mut groups: BTreeSet<&String> = own.consumer_groups.iter().collect();
@@ -407,7 +413,7 @@ impl ScalingPlanner<'_> {
             let new = other
                 .topics
                 .iter()
-                .filter(|(name, topic)| may_spread(name, topic) && topics.insert(name));
+                .filter(|(name, _)| may_spread(name) && topics.insert(name));
             let copy = PlannedMetadataCopy {
                 from: from.clone(),
                 to: to.to_owned(),

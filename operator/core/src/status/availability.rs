@@ -4,7 +4,7 @@
 use super::{AVAILABLE, ConditionUpdate, HIBERNATED, list};
 use crate::api::BrokerStatusRole;
 use crate::build::{ClusterComponent, PERMISSION, allows_writes};
-use crate::plan::group::{ObservedBrokerGroup, ObservedRaftGroup};
+use crate::plan::group::{ObservedBrokerGroup, ObservedRaftGroup, ObservedReplica};
 use crate::plan::{DesiredPod, ObservedCluster, ReconcilePlan, ReplicationStatus, check_healthy};
 
 /// Reason of `Available` and `Ready`.
@@ -72,7 +72,15 @@ fn serves(plan: &ReconcilePlan, observed: &ObservedCluster, group: &ObservedBrok
         .get("brokerRole")
         .is_some_and(|role| role == "SYNC_MASTER")
         && matches!(&server.replication, ReplicationStatus::Master { slaves, .. } if slaves.is_empty());
+    // The in-sync set shrinks only some seconds after a member is lost.
+    let is_up = |broker: &&ObservedReplica| {
+        broker.in_sync == Some(true) || observed.pod(&broker.pod).is_some_and(|pod| pod.ready)
+    };
+    let needed = (server.values.get("minInSyncReplicas")).and_then(|count| count.parse().ok());
+    let lacks_slave =
+        group.failover.is_some() && Some(group.brokers.iter().filter(is_up).count()) < needed;
     pod.ready
+        && !lacks_slave
         && !lacks_majority
         && !waits_for_slave
         && is_in_routes

@@ -22,7 +22,9 @@ pub(super) enum GroupSendState {
 /// Whether the spec lets this group take messages, once it runs and has its topics.
 pub(in crate::plan) fn may_take_messages(cluster: &ValidatedClusterSpec, group: i32) -> bool {
     let broker = &cluster.broker;
-    let candidates = if cluster.elects_master(group) {
+    // While failover is turned off, the first broker becomes the master even if it is fenced.
+    let keeps_elections = cluster.mode == ClusterMode::DLedger || cluster.failover.is_wanted();
+    let candidates = if cluster.elects_master(group) && keeps_elections {
         broker.replicas_per_group
     } else {
         1

@@ -4,9 +4,11 @@ use protocol::body::{UnreadByGroup, UnreadMessages};
 use serde_json::{Value, json};
 
 use super::*;
+use crate::api::DataDurability;
 use crate::build::{PERM_READ_ONLY, PERMISSION};
 use crate::fixtures::{cluster, healthy};
 use crate::plan::{ReconcilePlan, plan};
+use crate::validate::FailoverStage;
 
 fn groups(groups: i32, more: Value) -> ValidatedClusterSpec {
     let mut broker = json!({"groups": groups});
@@ -54,6 +56,22 @@ fn note(observed: &mut ObservedCluster, group: i32, closed: BrokerGroupCloseReas
     observed.records.get_mut(&name).unwrap().close_reason = Some(closed);
     let values = &mut server(observed, group as usize).values;
     values.insert(PERMISSION.to_owned(), PERM_READ_ONLY.to_owned());
+}
+
+#[test]
+fn a_topic_that_is_ordered_on_any_group_stays_off_a_new_one() {
+    let three = groups(3, json!({}));
+    let mut seen = observed(&three, &[&["!keys:4", "plain:4"], &["keys:4"], &[]]);
+    note(&mut seen, 2, BrokerGroupCloseReason::New);
+    assert_eq!(copies(&plan(&three, &seen)), ["0→2: plain"]);
+}
+
+#[test]
+fn a_group_whose_first_broker_is_fenced_takes_no_messages_once_failover_is_to_go() {
+    let broker = json!({"fenced": ["demo-broker-0-0"]});
+    let mut leaving = cluster(json!({"mode": "2m-2s-sync", "broker": broker}));
+    (leaving.failover).set_stage(0, FailoverStage::On(DataDurability::Required));
+    assert!(!may_take_messages(&leaving, 0));
 }
 
 /// `from → to: topics` of each copy.

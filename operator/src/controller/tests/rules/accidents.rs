@@ -192,6 +192,15 @@ fn a_fence_waits_for_the_restart_of_the_other_group() {
 }
 
 #[test]
+fn a_master_that_has_just_lost_its_only_slave_is_not_available() {
+    let failover = json!({"nameServer": {"replicas": 3}, "broker": {"failover": {}}});
+    play("2m-2s-sync", failover, async |history| {
+        history.fake.lose_node_of(&["demo-broker-0-1"]);
+        history.wait().await
+    });
+}
+
+#[test]
 fn a_group_that_is_added_while_nothing_runs_gets_the_topics() {
     play("multi-master", json!({}), async |history| {
         history.change("hibernated", json!(true)).await?;

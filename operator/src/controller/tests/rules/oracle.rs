@@ -85,6 +85,8 @@ pub(super) struct HistoryModel {
     pub(super) may_remove_pods: bool,
     /// A group has lost all its volumes since then, and the topics that were made by hand.
     has_lost_volumes: bool,
+    /// A group has got its first claims since the last reconcile.
+    has_unseen_claims: bool,
     /// Groups that were added without old volumes, and have never had a pod.
     pub(super) unused_groups: BTreeSet<String>,
     /// The rollbacks of the current spec.
@@ -117,6 +119,8 @@ impl HistoryModel {
         self.revoked.clear();
         self.volumes.clear();
         self.unused_groups.clear();
+        // Nothing says that such a group was new (`docs/limitations.md`).
+        self.has_lost_volumes |= self.has_unseen_claims;
     }
 }
 
@@ -311,6 +315,7 @@ impl History {
             }
         }
         self.note_unused_groups(before, after);
+        self.model.has_unseen_claims &= !has_succeeded || self.spec()["paused"] == true;
         let degraded = self.condition("Degraded");
         if let Some(message) = degraded["message"].as_str().filter(|_| has_succeeded) {
             let is_rolled_back = message.contains("their last good settings");
@@ -530,6 +535,8 @@ impl History {
         for set in (0..3).map(|group| format!("demo-broker-{group}")) {
             let now = state.volumes_of(&set);
             let before = self.model.volumes.insert(set.clone(), now.clone());
+            self.model.has_unseen_claims |=
+                !now.is_empty() && before.as_ref().is_some_and(BTreeSet::is_empty);
             if now.is_empty() || before.is_some_and(|b| !b.is_empty() && b.is_disjoint(&now)) {
                 let tables = state.stores.tables.get(&set);
                 self.model.has_lost_volumes |= (state.all_of("statefulsets"))
