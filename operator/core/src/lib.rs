@@ -4,11 +4,11 @@
 //! [`ValidatedClusterSpec`](validate::ValidatedClusterSpec), which has passed all checks. [`build`]
 //! makes its Kubernetes objects. [`plan`] decides what may be done now, with a reason for
 //! everything that must wait, and keeps what the next plan has to know in a [`record`].
-//! [`upgrade_queue`] decides which cluster takes over what a new version
-//! of the operator changes. [`status`] reports to the user. [`topics`] does the same for topics and
-//! consumer groups. [`security`] has the content of the Secrets. All of this is pure: no client, no
-//! clock, no async. The operator carries out a plan on Kubernetes; `rocketctl` uses the same
-//! objects to start local processes.
+//! [`upgrade_queue`] decides which cluster takes over what a new version of the operator changes.
+//! [`status`] reports to the user. [`topics`] does the same for topics and consumer groups.
+//! [`security`] has the content of the Secrets. All of this is pure: no client, no clock, no async.
+//! The operator carries out a plan on Kubernetes; `rocketctl` uses the same objects to start local
+//! processes.
 
 pub mod access;
 pub mod api;

@@ -12,7 +12,7 @@ use std::cell::OnceCell;
 
 pub(super) use self::availability::may_take_messages;
 use super::group::ObservedBrokerGroup;
-use super::scaling::{MasterMetadataInventories, masters};
+use super::scaling::{MasterMetadataInventories, has_pinned_keys, masters};
 use super::{
     DesiredPod, ObservedCluster, ObservedPod, OutdatedPod, PodRestart, check_healthy, send_check,
 };
@@ -252,8 +252,8 @@ impl<'a> SafetyGate<'a> {
             );
         }
         let pinned: Vec<String> = (own.topics.iter())
-            .filter(|(_, topic)| topic.ordered && topic.write_queues > 0)
-            .filter(|(name, _)| !self.cluster.broker.rebalance_topics.contains(*name))
+            .filter(|(_, topic)| topic.write_queues > 0)
+            .filter(|(name, _)| has_pinned_keys(self.cluster, self.inventories(), name))
             .map(|(name, _)| name.clone())
             .collect();
         if pinned.is_empty() {

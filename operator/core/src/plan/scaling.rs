@@ -286,6 +286,19 @@ pub(super) fn masters(
     observed.groups().filter_map(of_group).collect()
 }
 
+/// Whether a topic must keep its queues. It is enough that one group has it as an ordered topic,
+/// because a change may not have reached the others.
+pub(super) fn has_pinned_keys(
+    cluster: &ValidatedClusterSpec,
+    masters: &MasterMetadataInventories,
+    topic: &str,
+) -> bool {
+    let mut copies = masters
+        .values()
+        .filter_map(|(_, own)| own.topics.get(topic));
+    !cluster.broker.rebalance_topics.contains(topic) && copies.any(|copy| copy.ordered)
+}
+
 struct ScalingPlanner<'a> {
     cluster: &'a mut ValidatedClusterSpec,
     observed: &'a ObservedCluster,
@@ -396,15 +409,8 @@ impl ScalingPlanner<'_> {
         own: &BrokerMetadataInventory,
         others: &[(i32, String, Arc<BrokerMetadataInventory>)],
     ) -> Vec<PlannedMetadataCopy> {
-        // A change of a topic may not have reached all groups yet.
-        let may_spread = |name: &String| {
-            let mut copies = others
-                .iter()
-                .filter_map(|(.., other)| other.topics.get(name));
-            copies.all(|topic| {
-                topic.logical_queues.is_none()
-                    && (!topic.ordered || self.cluster.broker.rebalance_topics.contains(name))
-            })
+        let may_spread = |name: &String, topic: &TopicSummary| {
+            topic.logical_queues.is_none() && !has_pinned_keys(self.cluster, &self.known, name)
         };
         let mut topics: BTreeSet<&String> = own.topics.keys().collect();
         let mut groups: BTreeSet<&String> = own.consumer_groups.iter().collect();
@@ -413,7 +419,7 @@ impl ScalingPlanner<'_> {
             let new = other
                 .topics
                 .iter()
-                .filter(|(name, _)| may_spread(name) && topics.insert(name));
+                .filter(|(name, topic)| may_spread(name, topic) && topics.insert(name));
             let copy = PlannedMetadataCopy {
                 from: from.clone(),
                 to: to.to_owned(),

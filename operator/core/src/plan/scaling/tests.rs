@@ -59,11 +59,14 @@ fn note(observed: &mut ObservedCluster, group: i32, closed: BrokerGroupCloseReas
 }
 
 #[test]
-fn a_topic_that_is_ordered_on_any_group_stays_off_a_new_one() {
+fn a_topic_that_is_ordered_on_any_group_keeps_its_queues() {
     let three = groups(3, json!({}));
     let mut seen = observed(&three, &[&["!keys:4", "plain:4"], &["keys:4"], &[]]);
     note(&mut seen, 2, BrokerGroupCloseReason::New);
     assert_eq!(copies(&plan(&three, &seen)), ["0→2: plain"]);
+    let seen = observed(&groups(2, json!({})), &[&["!keys:4"], &["keys:4"]]);
+    let scale_in = plan(&groups(1, json!({})), &seen).scaling.scale_in;
+    assert!(scale_in.unwrap().is_refused);
 }
 
 #[test]
