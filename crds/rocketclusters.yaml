@@ -3019,8 +3019,8 @@ spec:
                 type: integer
               migration:
                 description: |-
-                  One row for each broker group, while the spec has bootstrap.migration. Of more than 100 groups,
-                  those that have taken over are left out first.
+                  One row for each broker group, while the spec has bootstrap.migration. Of more than 100
+                  groups, those that have taken over are left out first.
                 items:
                   description: How far one broker group has moved.
                   properties:

@@ -1,8 +1,8 @@
 //! What the user sees: conditions with a reason and a message, totals, and rows (`docs/status.md`).
 //!
-//! `Available` says whether clients can send and consume, `Ready` whether the cluster is as its spec
-//! says, `Progressing` whether the operator is changing it, and `Degraded` whether the user should
-//! look at it. Exactly one of `Ready`, `Reconciling` and `Stalled` is true.
+//! `Available` says whether clients can send and consume, `Ready` whether the cluster is as its
+//! spec says, `Progressing` whether the operator is changing it, and `Degraded` whether the user
+//! should look at it. Exactly one of `Ready`, `Reconciling` and `Stalled` is true.
 //!
 //! A condition keeps its time as long as its status stays the same, and no field or message has a
 //! number that moves with traffic. So the status of an unchanged cluster does not change.

@@ -354,9 +354,9 @@ fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
     all.into_values().collect()
 }
 
-/// The cluster of an object that cannot be read, and what stands in for the object: it owns the name
-/// and keeps what is recorded about it, but changes nothing. `None` if not even the cluster and the
-/// name can be read.
+/// The cluster of an object that cannot be read, and what stands in for the object: it owns the
+/// name and keeps what is recorded about it, but changes nothing. `None` if not even the cluster
+/// and the name can be read.
 pub fn placeholder<K: MetadataCustomResource + DeserializeOwned>(
     metadata: &ObjectMeta,
     spec: &Value,

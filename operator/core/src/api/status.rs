@@ -75,8 +75,8 @@ pub struct RocketClusterStatus {
     /// The removal of a broker group, while one goes on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scale_in: Option<ScaleInStatus>,
-    /// One row for each broker group, while the spec has bootstrap.migration. Of more than 100 groups,
-    /// those that have taken over are left out first.
+    /// One row for each broker group, while the spec has bootstrap.migration. Of more than 100
+    /// groups, those that have taken over are left out first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_STATUS_ROWS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]

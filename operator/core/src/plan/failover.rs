@@ -1,7 +1,7 @@
 //! Turns failover on and off in a running cluster, and decides when a master hands over.
 //!
-//! The records of the StatefulSets say how far this has come. Each step begins only when all pods are
-//! healthy and have their current settings, so only one group is interrupted at a time.
+//! The records of the StatefulSets say how far this has come. Each step begins only when all pods
+//! are healthy and have their current settings, so only one group is interrupted at a time.
 //!
 //! On: the name servers get the controller. Then all brokers of a group restart together. Their
 //! first election waits for all of them, and takes the longest log.

@@ -1,7 +1,8 @@
 //! Proves a new image before any StatefulSet gets it: a pod of its own pulls and runs it.
 //!
 //! Until all such pods have ended well, the StatefulSets keep their recorded templates, or only
-//! their images if they have no pods. A new group gets the images of the others. So no pod gets the image, whyever it is created.
+//! their images if they have no pods. A new group gets the images of the others. So no pod gets the
+//! image, whyever it is created.
 
 use std::collections::BTreeMap;
 

@@ -460,8 +460,8 @@ impl<'a> ComponentState<'a> {
         pods
     }
 
-    /// The settings of the first StatefulSet, if Kubernetes has the templates and files of this plan
-    /// already. Before that, the pods say nothing about them.
+    /// The settings of the first StatefulSet, if Kubernetes has the templates and files of this
+    /// plan already. Before that, the pods say nothing about them.
     fn applied_settings<'b>(
         &self,
         objects: &'b DesiredKubeObjects,

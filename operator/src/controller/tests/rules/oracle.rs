@@ -446,7 +446,8 @@ impl History {
         Ok(())
     }
 
-    /// At rest, an ordered topic is on the groups that had it, also if they have lost their volumes.
+    /// At rest, an ordered topic is on the groups that had it, also if they have lost their
+    /// volumes.
     fn check_kept_queues(&mut self, facts: &ClusterFacts) -> Checked {
         for (set, topic) in &self.model.keeps_topic {
             let lacks = (facts.topics.get(set)).is_some_and(|own| !own.contains_key(topic));
