@@ -330,8 +330,10 @@ impl FakeKube {
                             }
                             pod["metadata"]["annotations"]["alive"] = json!("yes");
                             let ready = if ready { "True" } else { "False" };
-                            pod["status"]["conditions"] =
-                                json!([{"type": "Ready", "status": ready}]);
+                            let old = &pod["status"]["conditions"][0];
+                            if old["type"] != "Ready" || old["status"] != ready {
+                                pod["status"]["conditions"] = json!([{"type": "Ready", "status": ready, "lastTransitionTime": clock::simulated().map(|now| now.to_string())}]);
+                            }
                         }
                         pod
                     }

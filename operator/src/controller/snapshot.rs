@@ -391,6 +391,8 @@ fn observed_pod(pod: &Pod) -> ObservedPod {
             .and_then(|status| status.host_ip.clone()),
         revision: pod.labels().get("controller-revision-hash").cloned(),
         ready: condition(pod, "Ready").is_some_and(|c| c.status == "True"),
+        ready_changed: condition(pod, "Ready")
+            .and_then(|c| Some(c.last_transition_time.as_ref()?.0)),
         terminating: pod.metadata.deletion_timestamp.is_some(),
         trouble: failure_reason(pod),
         restart: match annotation(ANNOTATION_RESTART) {

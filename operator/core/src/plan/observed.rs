@@ -200,6 +200,8 @@ pub struct ObservedPod {
     /// Revision of the pod template from which it was created.
     pub revision: Option<String>,
     pub ready: bool,
+    /// When `ready` last changed, if that is known.
+    pub ready_changed: Option<Timestamp>,
     pub terminating: bool,
     /// Why it does not run: for example an image that cannot be pulled, no suitable node, or a
     /// container that crashes.

@@ -1,13 +1,21 @@
 //! No step takes away the last writable queue of a topic, unless the spec or the mode leaves no
 //! other way.
 
+use k8s_openapi::jiff::SignedDuration;
+
 use super::{SafetyGate, StepBlocker, StepRisk};
 use crate::api::{BrokerStatusRole, ClusterMode};
 use crate::build::{PERMISSION, allows_writes, configured_role};
 use crate::names;
 use crate::plan::group::{ObservedBrokerGroup, ObservedRaftGroup};
-use crate::plan::{DesiredPod, ObservedPod, OutdatedPod, PodRestart, failover};
+use crate::plan::{
+    DesiredPod, ObservedPod, ObservedServerStatus, OutdatedPod, PodRestart, ReplicationStatus,
+    failover,
+};
 use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
+
+/// Brokers register with the name servers this often (`registerNameServerPeriod`).
+const REGISTRATION_PERIOD: SignedDuration = SignedDuration::from_secs(30);
 
 /// Whether a group takes messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,7 +108,8 @@ impl SafetyGate<'_> {
             || self.cluster.mode == ClusterMode::MasterSlaveSync
                 && pod.ready
                 && group.broker(wanted.ordinal).is_some_and(|b| b.in_sync == Some(true));
-        let is_serving = interrupts && group.takes_messages(self.observed);
+        let is_serving =
+            interrupts && group.takes_messages(self.observed) || self.is_registering(pod);
         match is_serving
             .then(|| self.awaited_group(wanted.group))
             .flatten()
@@ -112,6 +121,24 @@ impl SafetyGate<'_> {
             )),
             None => Ok(()),
         }
+    }
+
+    /// A master with a fixed role is not ready until a name server knows it, but it serves the
+    /// clients that have its route. That may take one period after its start, or after theirs.
+    fn is_registering(&self, pod: &ObservedPod) -> bool {
+        let name_servers =
+            (self.observed.pods.iter()).filter(|pod| names::group_of(&pod.name).is_none());
+        let is_recent = |since| self.observed.now.duration_since(since) < REGISTRATION_PERIOD;
+        let takes_messages = |server: &ObservedServerStatus| {
+            matches!(server.replication, ReplicationStatus::Master { .. })
+                && allows_writes(server.values.get(PERMISSION))
+        };
+        !pod.ready
+            && (name_servers
+                .chain([pod])
+                .filter_map(|pod| pod.ready_changed))
+            .any(is_recent)
+            && pod.server.as_ref().is_some_and(takes_messages)
     }
 
     /// With fixed roles, a slave is not ready while its master is away, but consumers read from it.
