@@ -126,6 +126,15 @@ pub fn admin_secret(cluster: &str) -> String {
     format!("{cluster}-rocketmq-admin")
 }
 
+/// Name of the user of brokers, console and operator. `number` is the generation of its password.
+pub fn internal_username(number: i32) -> String {
+    const INTERNAL: &str = "rocketcluster";
+    match number {
+        1 => INTERNAL.to_owned(),
+        _ => format!("{INTERNAL}-{number}"),
+    }
+}
+
 /// Ends the name of a Secret with the first password of the brokers.
 const INTERNAL: &str = "-rocketmq-internal";
 

@@ -40,14 +40,6 @@ fn value<'a>(data: &'a SecretData, key: &str) -> &'a str {
 
 /// Name of the first user, unless the Secret was there before.
 pub const ADMIN: &str = "admin";
-/// Name of the user of brokers, console and operator. `number` is the generation of its password.
-pub fn internal_username(number: i32) -> String {
-    const INTERNAL: &str = "rocketcluster";
-    match number {
-        1 => INTERNAL.to_owned(),
-        _ => format!("{INTERNAL}-{number}"),
-    }
-}
 
 /// Random bytes of a password.
 pub const RANDOM_BYTES: usize = 16;
@@ -314,7 +306,10 @@ mod tests {
 
     #[test]
     fn the_brokers_get_both_users() {
-        let (admin, own) = (user(ADMIN, [7; 16]), user(&internal_username(1), [8; 16]));
+        let (admin, own) = (
+            user(ADMIN, [7; 16]),
+            user(&crate::names::internal_username(1), [8; 16]),
+        );
         assert_eq!(admin[PASSWORD], "07".repeat(16));
         let all = broker_secret_data(&own, &admin);
         assert_eq!(

@@ -6,6 +6,7 @@
 mod failover;
 mod migration;
 mod security;
+pub(crate) mod tenants;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -376,7 +377,7 @@ pub fn validate(
     check_windows(&spec.updates, &mut problems);
     check_access(spec, groups, &mut problems);
     check_egress(spec, &mut problems);
-    for (index, conflict) in crate::topics::tenants::conflicts(cluster) {
+    for (index, conflict) in tenants::conflicts(cluster) {
         problems.add(format!("spec.tenants[{index}]"), conflict);
     }
     for key in spec.labels.keys().filter(|key| is_reserved(key)) {

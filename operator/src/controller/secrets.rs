@@ -267,7 +267,7 @@ impl SecretReconciler<'_> {
         let cluster = &self.validated.name;
         let (name, user) = (
             names::internal_secret(cluster, number),
-            security::internal_username(number),
+            names::internal_username(number),
         );
         // Running brokers know only the password with which they started. If the Secret was
         // deleted, it gets the same one again.

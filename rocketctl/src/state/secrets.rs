@@ -187,7 +187,7 @@ impl LocalSecretStore<'_> {
             let signs = cluster.security.signs;
             for number in [Some(signs.with), signs.knows].into_iter().flatten() {
                 let name = names::internal_secret(&cluster.name, number);
-                let own = self.user(&name, &security::internal_username(number))?;
+                let own = self.user(&name, &names::internal_username(number))?;
                 check(&name, &own)?;
                 self.keep(&name, security::broker_secret_data(&own, &admin))?;
             }

@@ -9,7 +9,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kube::ResourceExt as _;
 use protocol::body::PolicyEntryInfo;
 use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
 use protocol::quota::Quota;
@@ -21,8 +20,8 @@ use super::{
     MetadataResourceKind, TOOLS_GROUP, accounts, owners,
 };
 use crate::api::{RocketCluster, TenantSpec};
-use crate::security::internal_username;
 use crate::text::list;
+use crate::validate::tenants::conflicts;
 
 /// The most `retryQueues` of a tenant's consumer group. They count against no quota.
 const MAX_RETRY_QUEUES: i32 = 8;
@@ -39,41 +38,6 @@ pub struct TenantClaim {
 
 /// The claims of one kind, by name. That of a user covers all its accounts.
 pub type TenantClaims = BTreeMap<String, TenantClaim>;
-
-/// The entries of `spec.tenants` that cannot be, by their index, each with the reason.
-pub(crate) fn conflicts(cluster: &RocketCluster) -> BTreeMap<usize, String> {
-    let (spec, tenants) = (&cluster.spec, &cluster.spec.tenants);
-    // Brokers have topics with their own names and that of the cluster.
-    let reserved = [
-        spec.cluster_name.clone().unwrap_or(cluster.name_any()),
-        format!("{}-0", spec.broker.name_prefix),
-        internal_username(2),
-    ];
-    let conflict = |index: usize, tenant: &TenantSpec| {
-        let (prefix, namespace) = (&tenant.prefix, &tenant.namespace);
-        let mut others = tenants.iter().enumerate().filter(|(at, _)| *at != index);
-        let mut reserved = reserved.iter().chain(&spec.broker.names);
-        if cluster.metadata.namespace.as_ref() == Some(namespace) {
-            Some(format!("{namespace} is the cluster's own namespace"))
-        } else if let Some(name) = reserved.find(|name| name.starts_with(prefix)) {
-            Some(format!(
-                "the prefix {prefix} covers {name}, which the cluster uses itself"
-            ))
-        } else {
-            let (at, _) = others.find(|(_, other)| {
-                other.namespace == *namespace
-                    || other.prefix.starts_with(prefix)
-                    || prefix.starts_with(&other.prefix)
-            })?;
-            Some(format!(
-                "its namespace or prefix overlaps with spec.tenants[{at}]"
-            ))
-        }
-    };
-    let all = tenants.iter().enumerate();
-    all.filter_map(|(index, tenant)| Some((index, conflict(index, tenant)?)))
-        .collect()
-}
 
 /// What the object of a namespace without a grant is told. It is the same if the cluster does not
 /// exist.
