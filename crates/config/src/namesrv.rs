@@ -133,7 +133,7 @@ keys! {
     AtStart "controllerDLegerSelfId" controller_d_leger_self_id: String = String::new(), "The id of this name server in `controllerDLegerPeers`. Default: none.";
     AtStart "electionTimeoutMs" election_timeout_ms: u64 = 2_000, "Time in ms, 1000 to 600000, from which the controller's own limits follow: its leader has a lease of a quarter of it, and is replaced after a silence of two fifths. For the election of masters, the brokers' key of this name counts. Default: 2000.";
     AtStart "controllerStorePath" controller_store_path: String = String::new(), "Directory of the controller's state. Default: `controller` beside the file `kvConfigPath`.";
-    AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: RedactedString = RedactedString::default(), "The account of the brokers, `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`. The controller signs with it, and takes heartbeats and changes only from it. Default: none.";
+    AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: RedactedString = RedactedString::default(), "The account of the brokers, `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`, or better the controller's own, which is derived from it (docs/security.md). The controller signs with it, and takes heartbeats and changes only from it. Default: none.";
     AtStart "otherInnerClientAuthenticationCredentials" other_inner_client_authentication_credentials: RedactedString = RedactedString::default(), "A second account that the controller accepts, while the first one is changed. Default: none.";
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub mod account;
 pub mod admin;
 
 /// A field of CONTROLLER_ELECT_MASTER (1002) that upstream does not know: `true` lets the

@@ -8,6 +8,7 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hmac::{Hmac, KeyInit as _, Mac as _};
+use protocol::controller::account;
 use protocol::{EscapedHeaderText, RemotingCommand, RemotingHeaderView};
 use serde::Deserialize;
 use sha1::Sha1;
@@ -41,8 +42,28 @@ impl fmt::Debug for Credentials {
 }
 
 impl Credentials {
-    /// Adds the user's name and the signature. The request must not change afterwards.
+    /// The account with which this user signs requests to the controller.
+    #[must_use]
+    pub fn for_controller(&self) -> Self {
+        let (access_key, secret_key) = account::derive(&self.access_key, &self.secret_key);
+        Self {
+            access_key,
+            secret_key,
+            security_token: None,
+        }
+    }
+
+    /// Adds the user's name and the signature. The request must not change afterwards. Requests to
+    /// the controller are signed as [`Self::for_controller`].
     pub fn sign(&self, request: &mut RemotingCommand) {
+        if account::SIGNED_REQUESTS.contains(&request.code) {
+            self.for_controller().add_signature(request);
+        } else {
+            self.add_signature(request);
+        }
+    }
+
+    fn add_signature(&self, request: &mut RemotingCommand) {
         let fields = &mut request.ext_fields;
         fields.remove(SIGNATURE);
         fields.insert(ACCESS_KEY.to_owned(), self.access_key.clone());

@@ -78,6 +78,9 @@ impl ControllerSettings {
             &config.other_inner_client_authentication_credentials,
         )?;
         let other = other.filter(|_| first.is_some());
+        // Apache's tools sign with the account as it was given.
+        let accounts =
+            (first.into_iter().chain(other)).flat_map(|given| [given.for_controller(), given]);
         let peers =
             (by_name.into_iter()).map(|(name, (address, _))| ControllerPeer { name, address });
         Ok(Some(Self {
@@ -87,7 +90,7 @@ impl ControllerSettings {
             port,
             election_timeout: ElectionTimeout::from_millis(election_timeout),
             directory: store.join(own),
-            authorized_accounts: first.into_iter().chain(other).collect(),
+            authorized_accounts: accounts.collect(),
         }))
     }
 

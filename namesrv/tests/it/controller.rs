@@ -541,9 +541,16 @@ async fn a_member_that_is_behind_is_promoted_only_with_a_loss_and_stopped_ones_a
 
 #[apply(simulated_test!)]
 async fn with_an_account_only_its_owner_changes_anything() {
+    // Of the new account, the name servers have only what is derived from it.
     let account = |user: &str| {
+        let (name, secret) = match (user.to_owned(), format!("hidden-{user}")) {
+            (name, secret) if name == "new" => {
+                protocol::controller::account::derive(&name, &secret)
+            }
+            given => given,
+        };
         RedactedString(format!(
-            r#"{{"accessKey":"{user}","secretKey":"hidden-{user}"}}"#
+            r#"{{"accessKey":"{name}","secretKey":"{secret}"}}"#
         ))
     };
     // The account is being changed: n0 signs with the new one already.

@@ -5,6 +5,7 @@ pub mod authority;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use protocol::controller::account;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose,
@@ -30,6 +31,8 @@ const EXTERNAL_HOST: &str = "external-host";
 /// Keys of the brokers' Secret, with the names of the keys of `broker.conf` for which they are.
 pub const INITIAL_USER: &str = "initAuthenticationUser";
 pub const BROKERS_USER: &str = "innerClientAuthenticationCredentials";
+/// Key of the brokers' Secret with the only account that name servers get.
+pub const CONTROLLER_USER: &str = "controllerCredentials";
 /// The key that makes a Secret a binding of servicebinding.io.
 pub const BINDING_TYPE: &str = "type";
 
@@ -90,9 +93,13 @@ pub fn broker_secret_data(own: &SecretData, admin: &SecretData) -> SecretData {
     let mut all = own.clone();
     let text = |data: &SecretData, key: &str| data.get(key).cloned().unwrap_or_default();
     let first = json!({"username": text(admin, USERNAME), "password": text(admin, PASSWORD)});
-    let inner = json!({"accessKey": text(own, USERNAME), "secretKey": text(own, PASSWORD)});
     all.insert(INITIAL_USER.to_owned(), first.to_string());
-    all.insert(BROKERS_USER.to_owned(), inner.to_string());
+    let brokers = (text(own, USERNAME), text(own, PASSWORD));
+    let controller = account::derive(&brokers.0, &brokers.1);
+    for (key, (name, secret)) in [(BROKERS_USER, brokers), (CONTROLLER_USER, controller)] {
+        let credentials = json!({"accessKey": name, "secretKey": secret});
+        all.insert(key.to_owned(), credentials.to_string());
+    }
     all
 }
 
@@ -317,5 +324,7 @@ mod tests {
             format!(r#"{{"password":"{}","username":"admin"}}"#, "07".repeat(16))
         );
         assert!(all[BROKERS_USER].contains(r#""accessKey":"rocketcluster""#));
+        assert!(all[CONTROLLER_USER].contains("rocketcluster@controller"));
+        assert!(!all[CONTROLLER_USER].contains(&own[PASSWORD]));
     }
 }

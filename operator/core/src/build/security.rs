@@ -9,7 +9,8 @@ use super::{ClusterComponent, names};
 use crate::api::SecurityEnforcementMode;
 use crate::names::{EXTRA_CA_VOLUME, TLS_VOLUME};
 use crate::security::{
-    BROKERS_USER, CA_CERTIFICATE, CERTIFICATE, INITIAL_USER, PASSWORD, PRIVATE_KEY, USERNAME,
+    BROKERS_USER, CA_CERTIFICATE, CERTIFICATE, CONTROLLER_USER, INITIAL_USER, PASSWORD,
+    PRIVATE_KEY, USERNAME,
 };
 use crate::validate::{PasswordRotation, ValidatedClusterSpec, ValidatedTlsSpec};
 
@@ -87,7 +88,7 @@ pub(super) fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
     arguments
 }
 
-/// Whether the name servers host a controller that knows the brokers' user, and asks for it.
+/// Whether the name servers host a controller that asks for an account.
 pub(super) fn controller_signs(cluster: &ValidatedClusterSpec) -> bool {
     cluster.security.authentication.is_some()
         && cluster.failover.controllers.is_some()
@@ -99,10 +100,14 @@ pub(super) fn environment(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
 ) -> Vec<EnvVar> {
+    let own_user = match component {
+        ClusterComponent::NameServer => CONTROLLER_USER,
+        ClusterComponent::Broker | ClusterComponent::Console => BROKERS_USER,
+    };
     // The names follow from those of the keys, as in `config::properties::environment_name`.
     let pairs: &[(&str, &str)] = match (cluster.security.authentication, component) {
         (_, ClusterComponent::NameServer) if controller_signs(cluster) => {
-            &[(ENV_SIGNING_CREDENTIALS, BROKERS_USER)]
+            &[(ENV_SIGNING_CREDENTIALS, CONTROLLER_USER)]
         }
         (None, _) | (_, ClusterComponent::NameServer) => &[],
         // People bring their own users.
@@ -135,7 +140,7 @@ pub(super) fn environment(
             cluster,
             other,
             ENV_ACCEPTED_CREDENTIALS,
-            BROKERS_USER,
+            own_user,
         ));
     }
     if component == ClusterComponent::Broker

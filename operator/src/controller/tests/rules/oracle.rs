@@ -3,7 +3,7 @@
 use operator_core::build::{ANNOTATION_IGNORE, ANNOTATION_RESTART, config_hash};
 use operator_core::plan::forecast::forecast;
 use operator_core::plan::scaling::TopicSummary;
-use operator_core::security::PASSWORD;
+use operator_core::security::{BROKERS_USER, PASSWORD};
 use operator_core::topics::{BrokerMetadataEntry, MetadataResourceKind};
 use operator_core::validate::size_bytes;
 
@@ -555,6 +555,15 @@ impl History {
     /// Every broker has the protections that all recent specs ask for.
     fn check_protections(&self) -> Checked {
         let state = self.fake.state();
+        for (name, pod) in state.all_of("pods") {
+            let variables = pod["spec"]["containers"][0]["env"].as_array().into_iter();
+            let mut keys = variables
+                .flatten()
+                .map(|env| &env["valueFrom"]["secretKeyRef"]["key"]);
+            if name.contains("-namesrv-") && keys.any(|key| key == BROKERS_USER) {
+                return Security.broken(format!("{name} has the brokers' super user"));
+            }
+        }
         for (field, value, mark) in PROTECTIONS {
             let asks = |spec: &Value| {
                 spec.pointer(field)

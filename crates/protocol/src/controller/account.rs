@@ -1,0 +1,54 @@
+//! The account that signs requests to the controller.
+//!
+//! It is derived from the brokers' account by a one-way function. So brokers and tools need no
+//! second secret, and a name server that has only this account cannot sign in to a broker.
+
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use sha2::Sha256;
+
+use crate::request_code;
+
+/// Ends the name of a derived account.
+const SUFFIX: &str = "@controller";
+
+/// The requests for which the controller wants a signature.
+pub const SIGNED_REQUESTS: [i32; 4] = [
+    request_code::CONTROLLER_ELECT_MASTER,
+    request_code::CLEAN_BROKER_DATA,
+    request_code::CONTROLLER_MEMBER_HEARTBEAT,
+    request_code::CONTROLLER_RAFT_MESSAGE,
+];
+
+/// Access key and secret key for the controller: the access key with `@controller`, and the
+/// HMAC-SHA256 (RFC 2104) of that name under the secret key, in hexadecimal. An account that was
+/// derived already stays as it is.
+pub fn derive(access_key: &str, secret_key: &str) -> (String, String) {
+    if access_key.ends_with(SUFFIX) {
+        return (access_key.to_owned(), secret_key.to_owned());
+    }
+    let name = format!("{access_key}{SUFFIX}");
+    // A key of any length is valid.
+    let mac = Hmac::<Sha256>::new_from_slice(secret_key.as_bytes());
+    let mut mac = mac.unwrap_or_else(|_| Hmac::new(&[0; 64].into()));
+    mac.update(name.as_bytes());
+    let digest = mac.finalize().into_bytes();
+    let secret = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+    (name, secret)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_secret_is_the_one_that_the_documented_command_prints() {
+        // printf 'brokers@controller' | openssl dgst -sha256 -hmac 12345678
+        let (name, secret) = derive("brokers", "12345678");
+        assert_eq!(name, "brokers@controller");
+        assert_eq!(
+            secret,
+            "954547b78e8c7505f37ee843bb48c3ec7d88dd2170916654452b3d96efb3b24f"
+        );
+        assert_eq!(derive(&name, &secret), (name, secret));
+    }
+}
