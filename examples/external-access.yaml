@@ -1,5 +1,5 @@
 # Clients outside of Kubernetes (docs/operations.md). Their name server is
-#   kubectl get rocketcluster demo -o jsonpath='{.status.nameServers.externalAddress}'
+#   kubectl get rocketcluster demo -o jsonpath='{.status.listeners[0].nameServers}'
 # Everybody who reaches the nodes can use this cluster: see security.yaml.
 apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
@@ -7,10 +7,11 @@ metadata:
   name: demo
 spec:
   mode: single-master
-  access:
-    type: NodePort
-    firstPort: 30000          # the name servers; each broker group has the next 27
-    # host: mq.example.org    # default: the node of each pod
+  listeners:
+    - name: external
+      type: NodePort
+      firstPort: 30000          # the name servers; each broker group has the next nine
+      # host: mq.example.org    # default: the node of each pod
   nameServer:
     storage: {size: 64Mi}
   broker:

@@ -34,6 +34,7 @@ use broker_core::state_log::{
 };
 use broker_core::{BrokerState, config_file};
 use config::broker::BrokerRole;
+use config::listeners::ExternalListener;
 use remoting::server::{self, ServerConfig};
 use remoting::{TlsContext, http};
 use runtime::net::TcpListener;
@@ -298,17 +299,16 @@ impl Broker {
     /// Accepts connections, and reloads certificates and accounts when their files change.
     fn serve_clients(self: &Arc<Self>, listeners: ClientPortListeners) {
         let state = &self.state;
-        self.serve(listeners.main, false);
-        if let Some(vip) = listeners.vip {
-            self.serve(vip, true);
+        for port in listeners.remoting {
+            self.serve(port);
         }
         self.spawn(Arc::clone(&state.node.tls).watch(self.stop.clone()));
         if let Some(acl) = &state.node.acl {
             self.spawn(watch_accounts(Arc::clone(acl), self.stop.clone()));
         }
-        for (listener, is_outside) in listeners.grpc_with_is_external {
+        for (listener, external) in listeners.grpc {
             let (state, stop) = (Arc::clone(state), self.stop.clone());
-            self.spawn(gateway::serve(state, listener, is_outside, stop));
+            self.spawn(gateway::serve(state, listener, external, stop));
         }
     }
 
@@ -366,7 +366,8 @@ impl Broker {
         });
     }
 
-    fn serve(&self, listener: TcpListener, fast: bool) {
+    fn serve(&self, port: RemotingPort) {
+        let (listener, fast) = (port.listener, port.is_vip_channel);
         let raw = &self.state.node.settings.raw_config;
         let (memory, authorizer) = (&self.state.node.memory, Authorizer::of(&self.state));
         let defaults = ServerConfig::default();
@@ -383,6 +384,7 @@ impl Broker {
             memory: memory.clone(),
             requires_authentication: authorizer.is_some(),
             tls: Some(Arc::clone(&self.state.node.tls)),
+            requires_tls: port.requires_tls,
             proxy_protocol: Some(self.state.node.settings.trusted_proxies.clone()),
             readiness: self.state.node.settings.readiness.clone().filter(|_| !fast),
             ..defaults
@@ -881,39 +883,62 @@ fn load_state_log(
 
 /// The bound ports for clients.
 struct ClientPortListeners {
-    main: TcpListener,
-    /// The local address of `main`.
+    remoting: Vec<RemotingPort>,
+    /// The local address of `listenPort`.
     main_address: SocketAddr,
-    vip: Option<TcpListener>,
-    /// Each with whether it is for clients outside of the brokers' network.
-    grpc_with_is_external: Vec<(TcpListener, bool)>,
+    /// Each with its entry of `externalListeners`, unless it is `grpcServerPort`.
+    grpc: Vec<(TcpListener, Option<ExternalListener>)>,
+}
+
+struct RemotingPort {
+    listener: TcpListener,
+    is_vip_channel: bool,
+    /// `None`: as `tls.server.mode` says.
+    requires_tls: Option<bool>,
 }
 
 impl ClientPortListeners {
     fn bind(settings: &BrokerSettings) -> Result<Self, BrokerStartError> {
         let raw = &settings.raw_config;
         let at = |port| SocketAddr::new(settings.bind_address, port);
-        let (main, address) = bind(at(raw.listen_port))?;
-        let vip = match raw.listen_port {
-            0 => None,
-            port => Some(bind(at(port - VIP_CHANNEL_PORT_OFFSET))?.0),
+        let mut remoting = Vec::new();
+        let mut bind_remoting = |port: u16, requires_tls| {
+            let (main, address) = bind(at(port))?;
+            let vip = (port != 0).then(|| bind(at(port - VIP_CHANNEL_PORT_OFFSET)));
+            let vip = vip.transpose()?.map(|(vip, _)| (vip, true));
+            let both = [(main, false)].into_iter().chain(vip);
+            remoting.extend(both.map(|(listener, is_vip_channel)| RemotingPort {
+                listener,
+                is_vip_channel,
+                requires_tls,
+            }));
+            Ok::<_, BrokerStartError>(address)
         };
-        // Without the port for clients inside, nobody could tell where the others are.
-        let outside = match raw.grpc_server_port {
-            0 => 0,
-            _ => raw.external_grpc_server_port,
-        };
+        let main_address = bind_remoting(raw.listen_port, None)?;
         let mut grpc = Vec::new();
-        for (port, is_outside) in [(raw.grpc_server_port, false), (outside, true)] {
-            if port != 0 {
-                grpc.push((bind(at(port))?.0, is_outside));
+        if raw.grpc_server_port != 0 {
+            grpc.push((bind(at(raw.grpc_server_port))?.0, None));
+        }
+        for external in &raw.external_listeners.0 {
+            if external.port != 0 {
+                bind_remoting(external.port, external.requires_tls)?;
             }
+            if external.grpc_port == 0 {
+                continue;
+            }
+            if raw.grpc_server_port == 0 {
+                return Err(BrokerStartError::Config(config::broker::ConfigError::Refused {
+                    key: "externalListeners",
+                    value: external.to_string(),
+                    reason: "grpcPort needs grpcServerPort, by which brokers find each other's external addresses".to_owned(),
+                }));
+            }
+            grpc.push((bind(at(external.grpc_port))?.0, Some(external.clone())));
         }
         Ok(Self {
-            main,
-            main_address: address,
-            vip,
-            grpc_with_is_external: grpc,
+            remoting,
+            main_address,
+            grpc,
         })
     }
 }

@@ -1,5 +1,5 @@
 //! Responses for clients that cannot reach the brokers' own addresses, for example from outside of
-//! a Kubernetes cluster. They use a second port, and get other addresses of the same brokers.
+//! a Kubernetes cluster. They use the port of a listener, and get other addresses of the same brokers.
 //! Brokers without such an address are left out.
 
 use std::collections::BTreeMap;
@@ -21,13 +21,14 @@ pub(crate) type ExternalBrokerAddressMapper = Box<dyn Fn(&str) -> Option<String>
 pub(crate) enum NamesrvListenerAudience {
     /// Brokers, and clients that reach their registered addresses.
     Internal,
-    /// Clients that are told the addresses in `EXTERNAL_ADDRESSES`, and change nothing.
-    External,
+    /// Clients of the listener with this name. They are told its addresses in
+    /// `EXTERNAL_ADDRESSES`, and change nothing.
+    External(String),
     /// Clients that may reach the only broker through a port mapping.
     Published(BrokerAddressByClientIpFn),
 }
 
-/// The requests that the second port serves. Whoever is outside changes nothing here.
+/// The requests that the port of a listener serves. Whoever is outside changes nothing here.
 pub(crate) const SERVED: [i32; 5] = [
     request::GET_ROUTEINFO_BY_TOPIC,
     request::GET_BROKER_CLUSTER_INFO,

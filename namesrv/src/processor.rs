@@ -14,7 +14,7 @@ use protocol::body::{
     TopicList, TopicRouteData,
 };
 use protocol::command::OwnedRequestCorrelationFields;
-use protocol::constants::{EXTERNAL_ADDRESSES, ORDER_TOPIC_CONFIG};
+use protocol::constants::{EXTERNAL_ADDRESSES, ORDER_TOPIC_CONFIG, external_address_key};
 use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
 use protocol::{
     CustomHeaderError, RemotingCommand, request_code as request, response_code as response,
@@ -265,17 +265,23 @@ impl NamesrvRequestProcessor {
     }
 
     fn is_external(&self) -> bool {
-        matches!(self.listener_exposure, NamesrvListenerAudience::External)
+        matches!(self.listener_exposure, NamesrvListenerAudience::External(_))
     }
 
     /// `None` if this client is told the registered addresses.
     fn address_mapping(&self, connection: &Connection) -> Option<ExternalBrokerAddressMapper> {
         match &self.listener_exposure {
             NamesrvListenerAudience::Internal => None,
-            NamesrvListenerAudience::External => {
-                let kv = self.state.kv.read();
-                let table = kv.list(EXTERNAL_ADDRESSES).cloned().unwrap_or_default();
-                Some(Box::new(move |address: &str| table.get(address).cloned()))
+            NamesrvListenerAudience::External(listener) => {
+                let (state, listener) = (Arc::clone(&self.state), listener.clone());
+                Some(Box::new(move |address: &str| {
+                    let key = external_address_key(&listener, address);
+                    state
+                        .kv
+                        .read()
+                        .get(EXTERNAL_ADDRESSES, &key)
+                        .map(str::to_owned)
+                }))
             }
             NamesrvListenerAudience::Published(published) => {
                 let address = published(connection.peer().ip())?;

@@ -93,30 +93,31 @@ impl NameServer {
     /// Starts a name server; it listens when this returns. Port 0 takes a free port, see
     /// [`NameServer::address`].
     pub async fn start(config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
-        Self::start_as(config, true, NamesrvListenerAudience::External)
+        Self::start_as(config, true, None)
     }
 
-    /// Starts the name server of a single broker behind a port mapping. `externalListenPort` then
+    /// Starts the name server of a single broker behind a port mapping. `port` also
     /// serves all requests, and its responses have the address that `published` returns.
     pub async fn start_published(
         config: NamesrvConfig,
+        port: u16,
         published: BrokerAddressByClientIpFn,
     ) -> Result<Self, NamesrvStartError> {
-        Self::start_as(config, true, NamesrvListenerAudience::Published(published))
+        Self::start_as(config, true, Some((port, published)))
     }
 
     /// Starts only the controller, like upstream's `mqcontroller`. [`NameServer::address`] is that
     /// of its port.
     pub async fn start_controller(mut config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
         config.enable_controller_in_namesrv = true;
-        config.external_listen_port = 0;
-        Self::start_as(config, false, NamesrvListenerAudience::External)
+        config.external_listeners.0.clear();
+        Self::start_as(config, false, None)
     }
 
     fn start_as(
         config: NamesrvConfig,
         serves_routes: bool,
-        second_port: NamesrvListenerAudience,
+        published: Option<(u16, BrokerAddressByClientIpFn)>,
     ) -> Result<Self, NamesrvStartError> {
         let ip: IpAddr = config
             .bind_address
@@ -144,10 +145,22 @@ impl NameServer {
         let address = SocketAddr::new(ip, config.listen_port);
         let main = serves_routes.then(|| bind(address, "listenPort"));
         let (listener, bound) = main.transpose()?.unzip();
-        let external = match config.external_listen_port {
-            0 => None,
-            port => Some(bind(SocketAddr::new(ip, port), "externalListenPort")?.0),
-        };
+        let mut listeners =
+            Vec::from_iter(listener.map(|own| (own, NamesrvListenerAudience::Internal, None)));
+        if let Some((port, published)) = published.filter(|(port, _)| *port != 0) {
+            let (own, _) = bind(SocketAddr::new(ip, port), "listenPort")?;
+            listeners.push((own, NamesrvListenerAudience::Published(published), None));
+        }
+        for external in config
+            .external_listeners
+            .0
+            .iter()
+            .filter(|own| own.port != 0)
+        {
+            let (own, _) = bind(SocketAddr::new(ip, external.port), "externalListeners")?;
+            let audience = NamesrvListenerAudience::External(external.name.clone());
+            listeners.push((own, audience, external.requires_tls));
+        }
         let shutdown = CancellationToken::new();
         let stop_on_error = shutdown.clone().drop_guard();
         let controller = match controller_settings {
@@ -184,14 +197,18 @@ impl NameServer {
             }
         };
         let in_hand = Arc::new(Semaphore::new(MAX_PENDING_WRITE_BYTES));
-        let accept = |listener: TcpListener, audience: NamesrvListenerAudience| {
+        let accept = |(listener, audience, requires_tls)| {
             let processor = Arc::new(NamesrvRequestProcessor {
                 pending_file_write_byte_permits: in_hand.clone(),
                 state: state.clone(),
                 listener_exposure: audience,
                 controller: health.controller.clone(),
             });
-            let (server, token) = (server.clone(), shutdown.clone());
+            let server = ServerConfig {
+                requires_tls,
+                ..server.clone()
+            };
+            let token = shutdown.clone();
             runtime::task::spawn(async move {
                 if let Err(e) = serve(listener, server, processor, token).await {
                     tracing::error!("the listener failed: {e}");
@@ -201,10 +218,7 @@ impl NameServer {
         let address = bound
             .or(controller.as_ref().map(|c| c.0))
             .unwrap_or(address);
-        let mut tasks = Vec::from_iter(
-            listener.map(|listener| accept(listener, NamesrvListenerAudience::Internal)),
-        );
-        tasks.extend(external.map(|listener| accept(listener, second_port)));
+        let mut tasks = Vec::from_iter(listeners.into_iter().map(accept));
         tasks.push(runtime::task::spawn(
             state.clone().run_unregistrations(waiting, shutdown.clone()),
         ));

@@ -221,7 +221,6 @@ async fn start_name_server(
     let config = NamesrvConfig {
         bind_address: broker.bind_address.to_string(),
         listen_port: 0,
-        external_listen_port: args.namesrv_port,
         http_port: 0,
         kv_config_path: args.dir.join("namesrv/kvConfig.json"),
         config_store_path: args.dir.join("namesrv/namesrv.properties"),
@@ -231,7 +230,7 @@ async fn start_name_server(
     };
     let published = Arc::new(move |client: IpAddr| ports.broker_address(client));
     // The message of this error contains its cause already.
-    NameServer::start_published(config, published)
+    NameServer::start_published(config, args.namesrv_port, published)
         .await
         .map_err(|error| anyhow!("the name server cannot start: {error}"))
 }

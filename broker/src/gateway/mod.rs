@@ -3,8 +3,8 @@
 //! [`session`] what the broker knows of a client; [`messages`], [`delivery`] and [`route`]
 //! translate.
 //!
-//! All calls of a connection run in its task. Clients outside of the brokers' network use a second
-//! port, whose responses have the external addresses that the name servers know.
+//! All calls of a connection run in its task. Clients outside of the brokers' network use the port
+//! of a listener, whose responses have the external addresses that the name servers know.
 
 mod consumer;
 mod delivery;
@@ -24,6 +24,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::client::GrpcClientSession as _;
 use broker_core::pop::queue::MAX_BATCH;
+use config::listeners::ExternalListener;
 use futures::channel::mpsc;
 use futures::{SinkExt, StreamExt};
 use grpc::message::*;
@@ -118,21 +119,22 @@ struct GrpcCaller {
     session: Option<Arc<GrpcSession>>,
 }
 
-/// Serves gRPC clients until `stop` is cancelled. `is_outside`: they cannot reach the brokers' own
-/// addresses.
+/// Serves gRPC clients until `stop` is cancelled. `external`: the entry of `externalListeners` to
+/// which this port belongs.
 pub(crate) async fn serve(
     broker: Arc<BrokerState>,
     listener: TcpListener,
-    is_outside: bool,
+    external: Option<ExternalListener>,
     stop: CancellationToken,
 ) {
     let remoting = broker.node.listen_address();
     let raw = &broker.node.settings.raw_config;
     let connections = usize::try_from(raw.max_connections).unwrap_or(1);
+    let requires_tls = external.as_ref().and_then(|own| own.requires_tls);
     let gateway = Arc::new(GrpcGateway {
         endpoint_resolver: BrokerGrpcEndpointResolver {
             grpc_port_offset: i32::from(raw.grpc_server_port) - i32::from(remoting.port()),
-            is_for_external_clients: is_outside,
+            listener: external.map(|own| own.name),
         },
         authorizer: Authorizer::of(&broker),
         max_sessions: connections,
@@ -153,7 +155,7 @@ pub(crate) async fn serve(
         let (tls, proxies) = (Arc::clone(&tls), proxies.clone());
         async move {
             let client = proxies.client_address(&mut stream, peer).await?;
-            Some((tls.accept_or_log(stream).await.ok()?, client))
+            Some((tls.accept_or_log(stream, requires_tls).await.ok()?, client))
         }
     };
     let serving = grpc::serve(listener, accept, limits, Arc::clone(&gateway), stop.clone());
@@ -471,7 +473,7 @@ impl grpc::MessagingService for GrpcGateway {
             let topic = self.user_topic(request.topic)?;
             let mut message_queues = route::queues(
                 &self.broker,
-                self.endpoint_resolver,
+                &self.endpoint_resolver,
                 &topic,
                 lists_members,
                 request.endpoints,
@@ -504,7 +506,7 @@ impl grpc::MessagingService for GrpcGateway {
             let topic = self.user_topic(request.topic)?;
             let queues = route::queues(
                 &self.broker,
-                self.endpoint_resolver,
+                &self.endpoint_resolver,
                 &topic,
                 false,
                 request.endpoints,

@@ -11,17 +11,19 @@ use grpc::message::{
     Address, Broker, Endpoints, MessageQueue, Resource, Status, permission, scheme,
 };
 use protocol::body::{BrokerData, QueueData, TopicRouteData};
+use protocol::constants::external_address_key;
 
 use super::messages;
 
 /// How clients reach the brokers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) struct BrokerGrpcEndpointResolver {
     /// If the name servers do not know the gRPC port of a broker, it is taken to be so far above
     /// its main port.
     pub(super) grpc_port_offset: i32,
-    /// Clients cannot reach these addresses. The name servers know others.
-    pub(super) is_for_external_clients: bool,
+    /// Clients cannot reach these addresses. The name servers know others, for the listener with
+    /// this name.
+    pub(super) listener: Option<String>,
 }
 
 /// The queues of a topic on all masters, in an order that does not change. With `lists_members`,
@@ -29,7 +31,7 @@ pub(super) struct BrokerGrpcEndpointResolver {
 /// `asked` is where the client says that it connects to.
 pub(super) async fn queues(
     broker: &BrokerState,
-    endpoint_mapping: BrokerGrpcEndpointResolver,
+    endpoint_mapping: &BrokerGrpcEndpointResolver,
     topic: &str,
     lists_members: bool,
     asked: Option<Endpoints>,
@@ -49,10 +51,9 @@ pub(super) async fn queues(
         }
         _ => Some("MIXED"),
     };
-    let outside = if endpoint_mapping.is_for_external_clients {
-        Some(broker.routes.external_addresses().await)
-    } else {
-        None
+    let outside = match &endpoint_mapping.listener {
+        Some(listener) => Some((listener, broker.routes.external_addresses().await)),
+        None => None,
     };
     let (config, own) = (broker.node.config(), broker.node.address());
     // With several addresses or brokers, nobody knows which address leads to which broker.
@@ -71,7 +72,7 @@ pub(super) async fn queues(
         };
         let inside = grpc_address(address, port, endpoint_mapping.grpc_port_offset)?;
         match &outside {
-            Some(outside) => endpoints(outside.get(&inside)?),
+            Some((listener, all)) => endpoints(all.get(&external_address_key(listener, &inside))?),
             None => endpoints(&inside),
         }
     };
@@ -83,7 +84,7 @@ pub(super) async fn queues(
         reached,
         messages::accepted_message_types(attribute),
     );
-    if queues.is_empty() && endpoint_mapping.is_for_external_clients {
+    if queues.is_empty() && outside.is_some() {
         Err(Status::new(
             code::INTERNAL_SERVER_ERROR,
             format!("no broker of the topic {topic} has an address for external clients yet"),

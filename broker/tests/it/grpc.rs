@@ -10,6 +10,7 @@ use ::grpc::message::*;
 use admin::AdminClient;
 use broker::BrokerConfig;
 use broker_core::metadata::topic::LEASE_TOPIC;
+use config::listeners::{ExternalListener, ExternalListeners};
 use futures::channel::mpsc;
 use harness::{
     AdjustableClock, TestBroker, eventually, free_port, name_server, small_config, start_broker,
@@ -29,6 +30,7 @@ use tonic_prost::ProstCodec;
 use crate::accounts;
 
 mod forwarding;
+mod listeners;
 mod lite;
 mod memory;
 mod owners;
@@ -701,7 +703,11 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
         namesrv_addr: names.address().to_string(),
         broker_ip1: "127.0.0.1".to_owned(),
         grpc_server_port: inside,
-        external_grpc_server_port: outside,
+        external_listeners: ExternalListeners(vec![ExternalListener {
+            name: "public".to_owned(),
+            grpc_port: outside,
+            ..ExternalListener::default()
+        }]),
         ..small_config(&directory.path().join("store"))
     })
     .await;
@@ -731,8 +737,13 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
         Err(code::INTERNAL_SERVER_ERROR)
     );
     let own = format!("127.0.0.1:{inside}");
-    let put = admin.put_kv(EXTERNAL_ADDRESSES, &own, "mq.example.org:30005");
-    put.await.unwrap();
+    for (listener, address) in [("public", "mq.example.org:30005"), ("vpn", "10.8.0.1:8081")] {
+        let key = format!("{listener}/{own}");
+        admin
+            .put_kv(EXTERNAL_ADDRESSES, &key, address)
+            .await
+            .unwrap();
+    }
     eventually("the external address", async || {
         endpoints(&from_outside, "T").await == Ok(vec!["mq.example.org:30005".to_owned()])
     })

@@ -11,6 +11,7 @@ use crate::key::{
     ConfigKeyDefinition, ConfigKeyMutability, ConfigValue, MAX_ELECTION_TIMEOUT_MS,
     MIN_ELECTION_TIMEOUT_MS, RedactedString, keys,
 };
+use crate::listeners::ExternalListeners;
 use crate::properties::{self, Properties};
 use crate::upstream_defaults::UPSTREAM_DEFAULTS;
 
@@ -95,7 +96,7 @@ keys! {
     AtStart "bindAddress" bind_address: String = "0.0.0.0".to_owned(), "local address to listen on; 0.0.0.0: every address, IPv6 included";
     AtStart "grpcServerPort" grpc_server_port: u16 = 0, "port for 5.x clients that speak gRPC, 8081 with upstream's proxy; 0: none; with Apache's name servers it must have the same distance from listenPort on every broker, see docs/grpc.md";
     AtStart "enableTopicMessageTypeCheck" enable_topic_message_type_check: bool = true, "gRPC clients may send to a topic only messages of its `message.type`";
-    AtStart "externalGrpcServerPort" external_grpc_server_port: u16 = 0, "second port for gRPC clients that cannot reach the brokers' own addresses; 0: none; its answers have the addresses of the name servers' KV namespace `EXTERNAL_ADDRESSES`, see docs/grpc.md (RocketCluster's own key)";
+    AtStart "externalListeners" external_listeners: ExternalListeners = ExternalListeners::default(), "more ports, for clients that cannot reach the brokers' own addresses or need another TLS mode: `name=public,port=20911,grpcPort=20912,tls=enforcing;…`, see docs/grpc.md (RocketCluster's own key)";
     AtStart "useEndpointPortFromRequest" use_endpoint_port_from_request: bool = false, "for a single broker behind a published port: gRPC clients are told the host and port that they were given, instead of brokerIP1 and grpcServerPort";
     AtStart "httpPort" http_port: u16 = 10913, "port of /livez, /readyz, /startupz and /metrics; 0: none; the default port is released if another server needs it (RocketCluster's own key)";
     Dynamic "metricsOtelCardinalityLimit" metrics_otel_cardinality_limit: i32 = 50_000 => 1..=1_000_000, "most series of one metric in /metrics; the metric rocketmq_broker_series_left_out counts the others";

@@ -14,6 +14,7 @@
 pub mod broker;
 pub mod jvm_args;
 pub mod key;
+pub mod listeners;
 pub mod namesrv;
 pub mod properties;
 pub mod system_properties;

@@ -10,6 +10,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use crate::key::{ConfigKeyDefinition, ConfigKeyMutability, ConfigValue, RedactedString, keys};
+use crate::listeners::ExternalListeners;
 use crate::properties::{self, Properties, PropertiesParseError};
 
 /// Upstream's thread-pool and socket-buffer keys. They are accepted without a warning, because many
@@ -108,7 +109,7 @@ keys! {
     AtStart "bindAddress" bind_address: String = "0.0.0.0".to_owned(), "Address to listen on. Default: 0.0.0.0, every address of the machine, IPv6 included.";
     AtStart "listenPort" listen_port: u16 = 9876, "Default: 9876.";
     AtStart "httpPort" http_port: u16 = 19_876, "Port of probes and metrics; 0 = off. Default: 19876, unless another server uses or needs that port. (9877 is often the port of a second name server.)";
-    AtStart "externalListenPort" external_listen_port: u16 = 0, "A second port for clients that cannot reach the brokers' own addresses; 0 = off. Its responses have the addresses of the KV namespace `EXTERNAL_ADDRESSES`. Default: 0.";
+    AtStart "externalListeners" external_listeners: ExternalListeners = ExternalListeners::default(), "More ports, for clients that cannot reach the brokers' own addresses: `name=public,port=20911,tls=enforcing;…`. Their responses have the addresses of the KV namespace `EXTERNAL_ADDRESSES` (docs/grpc.md). Default: none.";
     AtStart "proxyProtocolTrustedAddresses" proxy_protocol_trusted_addresses: String = String::new(), "Addresses and networks of load balancers, separated by `,`. Only their PROXY protocol headers count as the client's address. Default: none.";
     Dynamic "tlsConfigFile" tls_config_file: String = String::new(), "File with the settings of TLS under upstream's names (`tls.server.mode` and others). Default: `/etc/rocketmq/tls.properties` if it exists.";
     Dynamic "kvConfigPath" kv_config_path: PathBuf = home().join(KV_CONFIG), "File of the KV tables. Default: `~/namesrv/kvConfig.json`.";

@@ -18,6 +18,11 @@ pub const RETRY_GROUP_TOPIC_PREFIX: &str = "%RETRY%";
 /// Prefix of a consumer group's dead-letter topic.
 pub const DLQ_GROUP_TOPIC_PREFIX: &str = "%DLQ%";
 /// Namespace of the name servers' key-value tables with the addresses for clients that cannot reach
-/// the brokers' own: the `host:port` inside → the one outside. The keys are the addresses that
-/// brokers register, and those of their gRPC ports.
+/// the brokers' own: [`external_address_key`] → `host:port`.
 pub const EXTERNAL_ADDRESSES: &str = "EXTERNAL_ADDRESSES";
+
+/// The key in [`EXTERNAL_ADDRESSES`] for the clients of a listener. `address` is the `host:port`
+/// that a broker registers, or that of its `grpcServerPort`.
+pub fn external_address_key(listener: &str, address: &str) -> String {
+    format!("{listener}/{address}")
+}

@@ -94,7 +94,7 @@ impl RemotingService for RejectPlaintextService {
         request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
-        let remark = "this server accepts only connections with TLS (tls.server.mode=enforcing). Java clients use it with -Dtls.enable=true, rocketctl with --tls";
+        let remark = "this port accepts only connections with TLS. Java clients use it with -Dtls.enable=true, rocketctl with --tls";
         let refusal = RemotingCommand::error(response_code::SYSTEM_ERROR, remark);
         refusal.reply_to(&request).encode(out);
     }
@@ -154,7 +154,7 @@ async fn serve_tcp<S: RemotingService>(
         None => MaybeTlsStream::Plain(stream),
         Some(tls) => tokio::select! {
             () = shared.stopped() => return,
-            accepted = tokio::time::timeout(config.idle_timeout, tls.accept_or_log(stream)) => match accepted {
+            accepted = tokio::time::timeout(config.idle_timeout, tls.accept_or_log(stream, config.requires_tls)) => match accepted {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(RejectedTlsConnection { plaintext_stream: Some(stream), .. })) => {
                     let refusing = crate::connection::run_over(connection, MaybeTlsStream::Plain(stream), config, &RejectPlaintextService);

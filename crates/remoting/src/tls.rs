@@ -357,6 +357,7 @@ impl TlsContext {
         &self,
         stream: TcpStream,
         server: Option<&RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
+        requires_tls: Option<bool>,
     ) -> Result<MaybeTlsStream, RejectedTlsConnection> {
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {
@@ -375,7 +376,10 @@ impl TlsContext {
             (false, Some(server)) if self.is_for_peers(server) => {
                 without_tls(stream, "tls.server.authPeers=true")
             }
-            (false, _) if self.is_enforcing() => without_tls(stream, "tls.server.mode=enforcing"),
+            (false, _) if requires_tls == Some(true) => without_tls(stream, "its listener"),
+            (false, _) if requires_tls.is_none() && self.is_enforcing() => {
+                without_tls(stream, "tls.server.mode=enforcing")
+            }
             (false, _) => return Ok(MaybeTlsStream::Plain(stream)),
             (true, None) => Err(RejectedTlsConnection::from(io::Error::new(
                 io::ErrorKind::Unsupported,
@@ -424,7 +428,8 @@ impl TlsContext {
         peers.is_some_and(|peers| std::ptr::eq(peers, server))
     }
 
-    /// Accepts a new connection of a client. If it is refused, the log says why.
+    /// Accepts a new connection of a client. If it is refused, the log says why. `requires_tls`
+    /// replaces `tls.server.mode` for connections without TLS.
     ///
     /// # Errors
     ///
@@ -432,8 +437,10 @@ impl TlsContext {
     pub async fn accept_or_log(
         &self,
         stream: TcpStream,
+        requires_tls: Option<bool>,
     ) -> Result<MaybeTlsStream, RejectedTlsConnection> {
-        self.accept_with_or_log(stream, self.server.as_ref()).await
+        self.accept_with_or_log(stream, self.server.as_ref(), requires_tls)
+            .await
     }
 
     /// The same for a slave, or a member of the group. It may need a certificate even if other
@@ -450,16 +457,17 @@ impl TlsContext {
             .server_config_for_replicas
             .as_ref()
             .or(self.server.as_ref());
-        self.accept_with_or_log(stream, server).await
+        self.accept_with_or_log(stream, server, None).await
     }
 
     async fn accept_with_or_log(
         &self,
         stream: TcpStream,
         server: Option<&RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
+        requires_tls: Option<bool>,
     ) -> Result<MaybeTlsStream, RejectedTlsConnection> {
         let peer = stream.peer_addr()?;
-        let accepted = self.accept(stream, server).await;
+        let accepted = self.accept(stream, server, requires_tls).await;
         // Probes of load balancers connect and say nothing.
         if let Err(refused) = &accepted
             && refused.reason.kind() != io::ErrorKind::UnexpectedEof

@@ -8,6 +8,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 
+use config::listeners::ExternalListener;
 use harness::TIMEOUT;
 use namesrv::{NameServer, NamesrvConfig, NamesrvStartError};
 use protocol::body::{
@@ -423,12 +424,28 @@ async fn a_name_server_may_be_told_to_wait_for_its_brokers() {
     f.server.shutdown().await;
 }
 
-/// A client on the second port gets the addresses that it can reach, and another client the
+/// A client of a listener gets the addresses that it can reach, and another client the
 /// brokers' own at the same time.
 #[tokio::test]
 async fn clients_outside_get_other_addresses() {
-    let port = harness::free_port();
-    let fixture = TestNameServer::start(|config| config.external_listen_port = port).await;
+    let (port, other, secured) = (
+        harness::free_port(),
+        harness::free_port(),
+        harness::free_port(),
+    );
+    let listeners = [
+        ("public", port, None),
+        ("other", other, None),
+        ("secured", secured, Some(true)),
+    ];
+    let listeners = listeners.map(|(name, port, requires_tls)| ExternalListener {
+        name: name.to_owned(),
+        port,
+        grpc_port: 0,
+        requires_tls,
+    });
+    let fixture =
+        TestNameServer::start(|config| config.external_listeners.0 = listeners.into()).await;
     for (name, address) in [("a", "10.0.0.1:10911"), ("b", "10.0.0.2:10911")] {
         let answer = fixture.ask(registration(name, 0, address, &["t"])).await;
         assert_eq!(answer.code, response::SUCCESS);
@@ -442,7 +459,7 @@ async fn clients_outside_get_other_addresses() {
     assert_eq!(ask(route()).await.code, response::SYSTEM_ERROR);
     let put = RemotingCommand::request(request::PUT_KV_CONFIG)
         .with_ext("namespace", "EXTERNAL_ADDRESSES")
-        .with_ext("key", "10.0.0.1:10911")
+        .with_ext("key", "public/10.0.0.1:10911")
         .with_ext("value", "mq.example.org:30003");
     assert_eq!(ask(put.clone()).await.code, response::NO_PERMISSION);
     assert_eq!(fixture.ask(put).await.code, response::SUCCESS);
@@ -462,6 +479,15 @@ async fn clients_outside_get_other_addresses() {
     let brokers = RemotingCommand::request(request::GET_BROKER_CLUSTER_INFO);
     let info: ClusterInfo = ask(brokers).await.json().unwrap();
     assert_eq!(info.broker_addr_table.len(), 1);
+    for (port, expected) in [
+        (other, "has an address"),
+        (secured, "only connections with TLS"),
+    ] {
+        let address = format!("127.0.0.1:{port}");
+        let answer = fixture.client.invoke(&address, route(), TIMEOUT).await;
+        let remark = answer.unwrap().remark.unwrap();
+        assert!(remark.contains(expected), "{remark}");
+    }
     fixture.server.shutdown().await;
 }
 

@@ -10,13 +10,13 @@
 //! The operator carries out a plan on Kubernetes; `rocketctl` uses the same objects to start local
 //! processes.
 
-pub mod access;
 pub mod api;
 pub mod backups;
 pub mod build;
 #[cfg(test)]
 mod fixtures;
 pub mod keys;
+pub mod listeners;
 pub mod names;
 pub mod plan;
 pub mod ports;

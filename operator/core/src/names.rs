@@ -170,9 +170,9 @@ pub fn ca_secret(cluster: &str) -> String {
     format!("{cluster}-rocketmq-ca")
 }
 
-/// Name of the Service for clients outside that belongs to this one.
-pub fn external(service: &str) -> String {
-    format!("{service}-external")
+/// Name of the Service of a listener that leads to the same pods as this one.
+pub fn listener_service(service: &str, listener: &str) -> String {
+    format!("{service}-{listener}")
 }
 
 /// `brokerName` of a group that is not in `spec.broker.names`. Use `ValidatedBrokerSpec::name`.

@@ -41,7 +41,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 pub use observed::{
-    BackupAgentReport, ExternalAddresses, ObservedClaim, ObservedCluster, ObservedConsole,
+    BackupAgentReport, ListenerAddresses, ObservedClaim, ObservedCluster, ObservedConsole,
     ObservedPod, ObservedRaftMember, ObservedRaftPeer, ObservedServerStatus, ObservedSlave,
     PodRestartUrgency, ReplicationStatus, RestoreDrillResult,
 };

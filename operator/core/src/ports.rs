@@ -1,27 +1,44 @@
-//! Port numbers for external access, and `host:port` addresses.
+//! Port numbers of listeners, and `host:port` addresses.
 
-use crate::api::MAX_REPLICAS_PER_GROUP;
+use crate::api::{ListenerSpec, PORTS_PER_BROKER};
 
-/// The ports of one broker for clients outside.
+/// The ports of one broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ExternalPorts {
+pub struct BrokerPorts {
     pub main: i32,
-    /// Clients find it by subtracting two from the main port.
+    /// The VIP channel port. Clients find it by subtracting two from the main port.
     pub fast: i32,
     pub grpc: i32,
 }
 
-/// The ports of a broker, counted from the first port of the cluster, which belongs to the name
-/// servers. They depend only on the broker's numbers, so they stay when a cluster grows. Two
-/// brokers share six ports in a row.
-pub fn external_ports(first: i32, group: i32, ordinal: i32) -> ExternalPorts {
-    let index = group * MAX_REPLICAS_PER_GROUP + ordinal;
-    let fast = first + 1 + index / 2 * 6 + index % 2;
-    ExternalPorts {
-        main: fast + 2,
-        fast,
-        grpc: fast + 4,
+impl BrokerPorts {
+    /// Three ports in a row.
+    const fn starting_at(first: i32) -> Self {
+        Self {
+            fast: first,
+            grpc: first + 1,
+            main: first + 2,
+        }
     }
+}
+
+/// The first port of the first listener in a container.
+const FIRST_CONTAINER_PORT: i32 = 20_900;
+
+/// The ports in a container of the listener at this position. Name servers use only the main one.
+/// Positions change when listeners come and go, so Services refer to these ports by name.
+pub fn container_ports(position: i32) -> BrokerPorts {
+    BrokerPorts::starting_at(FIRST_CONTAINER_PORT + position * PORTS_PER_BROKER)
+}
+
+/// The ports that clients use for a broker, counted from `firstPort`, which belongs to the name
+/// servers. They depend only on the broker's numbers, so they stay when a cluster grows. `None`
+/// without `firstPort`, or if `portsPerGroup` has no room for this broker.
+pub fn numbered_ports(listener: &ListenerSpec, group: i32, ordinal: i32) -> Option<BrokerPorts> {
+    let in_group = ordinal * PORTS_PER_BROKER;
+    let first = listener.first_port? + 1 + group * listener.ports_per_group + in_group;
+    (in_group + PORTS_PER_BROKER <= listener.ports_per_group)
+        .then(|| BrokerPorts::starting_at(first))
 }
 
 /// `10.0.0.1:80` or `[::1]:80`.
@@ -35,26 +52,23 @@ pub fn host_port(ip: &str, port: i32) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
-    fn no_port_is_used_twice_and_the_fast_port_is_two_below() {
-        let mut used = std::collections::BTreeSet::from([30_000]);
-        for group in 0..20 {
-            for ordinal in 0..MAX_REPLICAS_PER_GROUP {
-                let ExternalPorts { main, fast, grpc } = external_ports(30_000, group, ordinal);
-                assert_eq!(main - fast, 2);
-                let is_free = [main, fast, grpc].map(|port| used.insert(port));
-                assert_eq!(is_free, [true; 3], "{group} {ordinal}");
+    fn brokers_use_each_port_behind_the_first_one_once() {
+        for ports_per_group in [3, 9, 27] {
+            let listener = json!({"name": "a", "type": "NodePort", "firstPort": 30_000, "portsPerGroup": ports_per_group});
+            let listener = serde_json::from_value(listener).unwrap();
+            let mut used = Vec::new();
+            for (group, ordinal) in (0..4).flat_map(|group| (0..9).map(move |o| (group, o))) {
+                if let Some(ports) = numbered_ports(&listener, group, ordinal) {
+                    assert_eq!(ports.main - ports.fast, 2);
+                    used.extend([ports.fast, ports.grpc, ports.main]);
+                }
             }
+            assert_eq!(used, Vec::from_iter(30_001..=30_000 + 4 * ports_per_group));
         }
-        assert_eq!(
-            external_ports(30_000, 0, 0),
-            ExternalPorts {
-                main: 30_003,
-                fast: 30_001,
-                grpc: 30_005
-            }
-        );
     }
 }

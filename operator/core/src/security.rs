@@ -2,7 +2,7 @@
 
 pub mod authority;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use protocol::controller::account;
@@ -12,7 +12,7 @@ use rcgen::{
 };
 use serde_json::json;
 
-use crate::api::RocketClusterStatus;
+use crate::api::{ListenerSpec, RocketClusterStatus};
 use crate::names;
 use crate::validate::ValidatedClusterSpec;
 
@@ -26,8 +26,8 @@ pub const PASSWORD: &str = "password";
 pub const CERTIFICATE: &str = "tls.crt";
 pub const PRIVATE_KEY: &str = "tls.key";
 pub const CA_CERTIFICATE: &str = "ca.crt";
-/// Key of the servers' Secret with the name for clients outside that its certificate has.
-const EXTERNAL_HOST: &str = "external-host";
+/// Key of the servers' Secret with the hosts of listeners that its certificate has, one in each line.
+const LISTENER_HOSTS: &str = "listener-hosts";
 /// Keys of the brokers' Secret, with the names of the keys of `broker.conf` for which they are.
 pub const INITIAL_USER: &str = "initAuthenticationUser";
 pub const BROKERS_USER: &str = "innerClientAuthenticationCredentials";
@@ -234,21 +234,30 @@ pub fn issue_certificate(
         format!("*.{namespace}.svc.cluster.local"),
         "localhost".to_owned(),
     ];
-    hosts.extend(external_host(cluster).cloned());
+    let of_listeners = listener_hosts(cluster);
+    hosts.extend(of_listeners.iter().cloned());
     let mut parameters = parameters(&servers, hosts, now, CERTIFICATE_DAYS)?;
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let mut made = sign(name, parameters, authority, now)?;
-    made.extend(external_host(cluster).map(|host| (EXTERNAL_HOST.to_owned(), host.clone())));
+    made.insert(
+        LISTENER_HOSTS.to_owned(),
+        Vec::from_iter(of_listeners).join("\n"),
+    );
     Ok(made)
 }
 
-fn external_host(cluster: &ValidatedClusterSpec) -> Option<&String> {
-    cluster.access.as_ref()?.host.as_ref()
+fn listener_hosts(cluster: &ValidatedClusterSpec) -> BTreeSet<String> {
+    (cluster
+        .listeners
+        .iter()
+        .flat_map(ListenerSpec::certificate_hosts))
+    .collect()
 }
 
-/// Whether the servers' certificate in a Secret was issued for `spec.access.host`, if that is set.
-pub fn covers_external_host(cluster: &ValidatedClusterSpec, secret: &SecretData) -> bool {
-    external_host(cluster).is_none_or(|host| secret.get(EXTERNAL_HOST) == Some(host))
+/// Whether the servers' certificate in a Secret was issued for the hosts of all listeners.
+pub fn covers_listeners(cluster: &ValidatedClusterSpec, secret: &SecretData) -> bool {
+    let issued = value(secret, LISTENER_HOSTS);
+    (listener_hosts(cluster).iter()).all(|host| issued.lines().any(|line| line == host))
 }
 
 /// A new certificate for a user. It is not valid for a server, so its holder cannot replicate or

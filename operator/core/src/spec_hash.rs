@@ -5,11 +5,13 @@
 //! must be the same in all versions: it covers only what the user wrote, without defaults. A field
 //! that a later version adds is not in it until somebody uses the field.
 
+use std::collections::BTreeMap;
+
 use config::properties::config_hash;
 use serde_json::{Value, json};
 
 use crate::api::{
-    BootstrapSpec, BrokerSpec, ExternalAccessSpec, NameServerSpec, RestoreSpec, RocketClusterSpec,
+    BootstrapSpec, BrokerSpec, ListenerType, NameServerSpec, RestoreSpec, RocketClusterSpec,
     SecuritySpec,
 };
 use crate::keys;
@@ -43,7 +45,7 @@ impl SpecHash {
             bootstrap,
             image,
             labels,
-            access,
+            listeners,
             security,
             console: _,
             tenants: _,
@@ -52,13 +54,12 @@ impl SpecHash {
             hibernated: _,
             updates: _,
         } = spec;
-        let access = access.clone().map(|access| ExternalAccessSpec {
-            // These change only Services.
-            external_traffic_policy: None,
-            ip_family_policy: None,
-            grpc_bootstrap_port: None,
-            ..access
-        });
+        // All other fields change only Services and addresses.
+        let listeners = BTreeMap::from_iter(listeners.iter().map(|listener| {
+            let on_node = listener.r#type == ListenerType::HostPort;
+            let fields = json!({"name": listener.name, "hostPort": on_node, "tls": listener.tls});
+            (format!("[{}]", listener.name), fields)
+        }));
         let BootstrapSpec {
             restore,
             // `build::migration` adds it to the fingerprint, with the stage of the group.
@@ -83,11 +84,11 @@ impl SpecHash {
                 "broker": broker,
             })),
             name_server: fingerprint(&json!({
-                "clusterName": cluster_name, "image": image, "labels": labels, "access": access,
+                "clusterName": cluster_name, "image": image, "labels": labels, "listeners": listeners,
                 "security": {"tls": tls}, "nameServer": name_server_fields(name_server),
             })),
             broker: fingerprint(&json!({
-                "clusterName": cluster_name, "image": image, "labels": labels, "access": access,
+                "clusterName": cluster_name, "image": image, "labels": labels, "listeners": listeners,
                 "security": security, "mode": mode, "broker": broker,
             })),
         }

@@ -30,8 +30,8 @@ pub use self::scale_in::{REMEDY as SCALE_IN_REMEDY, message as removal};
 pub use self::survival::{SURVIVES_NODE_LOSS, SURVIVES_ZONE_LOSS};
 use crate::api::{
     BrokerGroupStatus, BrokerStatus, BrokerStatusRole, ClusterWaitStatus, GrpcEndpointStatus,
-    MAX_STATUS_ROWS, NameServerPodStatus, NameServersStatus, PodPlacement, RocketClusterStatus,
-    ScaleInStatus,
+    ListenerStatus, MAX_STATUS_ROWS, NameServerPodStatus, NameServersStatus, PodPlacement,
+    RocketClusterStatus, ScaleInStatus,
 };
 use crate::build::{
     BROKER_GRPC_PORT, BROKER_PORT, ClusterComponent, LABEL_CLUSTER, LABEL_COMPONENT,
@@ -239,7 +239,12 @@ pub fn status(
         version: settings_version(plan),
         conditions: conditions(says, generation, previous, now),
         name_servers: Some(name_servers_status(cluster, observed)),
-        grpc: grpc_status(cluster, observed),
+        grpc: Some(grpc_status(cluster)),
+        listeners: Vec::from_iter(observed.listeners.iter().map(|(name, own)| ListenerStatus {
+            name: name.clone(),
+            name_servers: own.name_servers.clone(),
+            grpc: own.grpc_endpoints(),
+        })),
         restored,
         restored_at,
         restore_drill,
@@ -391,7 +396,6 @@ fn name_servers_status(
             .as_ref()
             .map(|ip| host_port(ip, NAME_SERVER_PORT)),
         http_address: Some(format!("http://{client}:{NAME_SERVER_PORT}")),
-        external_address: observed.external.name_servers.clone(),
         nodes: Some(node_list.join(";")),
         pods,
     }
@@ -404,18 +408,11 @@ fn placement(pod: Option<&ObservedPod>) -> PodPlacement {
     }
 }
 
-fn grpc_status(
-    cluster: &ValidatedClusterSpec,
-    observed: &ObservedCluster,
-) -> Option<GrpcEndpointStatus> {
-    (cluster.broker.groups > 0).then(|| {
-        let service = names::grpc_bootstrap(&cluster.name);
-        let host = names::service_host(&service, &cluster.namespace);
-        GrpcEndpointStatus {
-            address: format!("{host}:{BROKER_GRPC_PORT}"),
-            external_address: observed.external.grpc_endpoints(),
-        }
-    })
+fn grpc_status(cluster: &ValidatedClusterSpec) -> GrpcEndpointStatus {
+    let host = names::service_host(&names::grpc_bootstrap(&cluster.name), &cluster.namespace);
+    GrpcEndpointStatus {
+        address: format!("{host}:{BROKER_GRPC_PORT}"),
+    }
 }
 
 /// What users have asked for that differs from normal operation, a sentence each.
@@ -957,7 +954,9 @@ fn broker_status(
             .broker_ips
             .get(&wanted.pod)
             .map(|ip| host_port(ip, BROKER_PORT)),
-        external_address: observed.external.brokers.get(&wanted.pod).cloned(),
+        listener_addresses: (observed.listeners.iter())
+            .filter_map(|(name, own)| Some((name.clone(), own.brokers.get(&wanted.pod)?.clone())))
+            .collect(),
         ready,
         registered: report.is_some_and(|report| report.registered),
         up_to_date: pod.is_some() && !plan.outdated.iter().any(|o| o.pod == wanted.pod),

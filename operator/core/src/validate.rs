@@ -4,6 +4,7 @@
 //! old definition may be installed.
 
 mod failover;
+mod listeners;
 mod migration;
 mod security;
 pub(crate) mod tenants;
@@ -24,14 +25,13 @@ pub use self::security::{PasswordRotation, SecuritySettings, ValidatedTlsSpec};
 use crate::api::{
     AntiAffinity, AuthProxySpec, BackupSpec, ClusterMode, ClusterUpdatesSpec, ConfigProperties,
     ConsoleIngressSpec, ConsoleSpec, DisruptionBudgetSpec, DurationRange, DurationSpec,
-    ExternalAccessSpec, MAX_GROUPS, MAX_NAME_LENGTH, MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP,
+    ListenerSpec, MAX_GROUPS, MAX_NAME_LENGTH, MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP,
     MaintenanceWindow, NetworkPolicySpec, PodOverrides, PullPolicy, RenewalSpec, RestoreSpec,
     RocketCluster, RocketClusterSpec, ScaleInSpec, SecurityEnforcementMode, StorageSpec,
     ZoneSpread,
 };
 use crate::keys;
 use crate::names::{self, BACKUP, RESTORE, TLS_VOLUMES};
-use crate::ports::external_ports;
 use crate::spec_hash::SpecHash;
 use crate::upgrade_queue::time_zone;
 
@@ -92,7 +92,8 @@ pub struct ValidatedClusterSpec {
     /// Additional labels of all objects.
     pub labels: BTreeMap<String, String>,
     pub network_policy: Option<NetworkPolicySpec>,
-    pub access: Option<ExternalAccessSpec>,
+    /// In the order of their names.
+    pub listeners: Vec<ListenerSpec>,
     pub operator_namespace: String,
     /// What the user asks for the pods, without defaults.
     pub asked: SpecHash,
@@ -295,7 +296,7 @@ const BROKER_OWNED: &[(&str, &str)] = &[
     ("bindAddress", NETWORK),
     ("httpPort", NETWORK),
     ("grpcServerPort", NETWORK),
-    ("externalGrpcServerPort", "spec.access"),
+    ("externalListeners", "spec.listeners"),
     ("storePathRootDir", STORAGE),
     ("storePathCommitLog", STORAGE),
     ("storePathConsumeQueue", STORAGE),
@@ -316,7 +317,7 @@ const NAME_SERVER_OWNED: &[(&str, &str)] = &[
     ("listenPort", NETWORK),
     ("bindAddress", NETWORK),
     ("httpPort", NETWORK),
-    ("externalListenPort", "spec.access"),
+    ("externalListeners", "spec.listeners"),
     ("kvConfigPath", NAMESRV_STORAGE),
     ("configStorePath", NAMESRV_STORAGE),
     ("rocketmqHome", NAMESRV_STORAGE),
@@ -375,7 +376,7 @@ pub fn validate(
     let shutdown_drain_ms = take_shutdown_drain_ms(&mut broker_config, &mut problems);
     check_workloads(spec, &mut problems);
     check_windows(&spec.updates, &mut problems);
-    check_access(spec, groups, &mut problems);
+    let listeners = listeners::check(&name, spec, groups - 1, replicas, &mut problems);
     check_egress(spec, &mut problems);
     for (index, conflict) in tenants::conflicts(cluster) {
         problems.add(format!("spec.tenants[{index}]"), conflict);
@@ -469,7 +470,7 @@ pub fn validate(
         paused: spec.paused,
         labels: spec.labels.clone(),
         network_policy: spec.network_policy.clone(),
-        access: spec.access.clone(),
+        listeners,
         operator_namespace: defaults.operator_namespace.clone(),
         hibernated: spec.hibernated,
         asked: SpecHash::from_spec(spec),
@@ -582,31 +583,6 @@ fn check_workloads(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     }
     if let Some(console) = &spec.console {
         check_console(console, problems);
-    }
-}
-
-fn check_access(spec: &RocketClusterSpec, groups: i32, problems: &mut SpecFieldErrors) {
-    let last_port = spec
-        .access
-        .as_ref()
-        .and_then(|access| access.first_port)
-        .map(|first| external_ports(first, groups - 1, MAX_REPLICAS_PER_GROUP - 1).grpc);
-    if let Some(last) = last_port.filter(|last| *last > i32::from(u16::MAX)) {
-        problems.add(
-            "spec.access.firstPort",
-            format!("is too high: the last broker of {groups} groups would have port {last}, and there is none above 65535"),
-        );
-    }
-    if let Some(access) = &spec.access
-        && let (Some(port), Some(first), Some(last)) =
-            (access.grpc_bootstrap_port, access.first_port, last_port)
-        && access.host.is_some()
-        && (first..=last).contains(&port)
-    {
-        problems.add(
-            "spec.access.grpcBootstrapPort",
-            format!("ports {first} to {last} belong to name servers and brokers: choose one below firstPort"),
-        );
     }
 }
 

@@ -129,8 +129,8 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         lists: &BTreeMap<String, String>,
     ) -> Result<(), AdminRequestError>;
 
-    /// Stores in the name server at `ip:port` the addresses for clients outside, by the brokers'
-    /// own addresses.
+    /// Stores in the name server at `ip:port` the addresses of all listeners, by
+    /// [`protocol::constants::external_address_key`].
     async fn publish_external_addresses(
         &self,
         name_server: &str,

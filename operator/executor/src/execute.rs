@@ -11,7 +11,7 @@ use operator_core::plan::{
     ReconcilePlan, RefusalReason, RejectedSpecChange, WaitReason, Waits,
 };
 use operator_core::ports::host_port;
-use operator_core::{access, names};
+use operator_core::{listeners, names};
 
 use crate::cluster_admin::ClusterAdmin;
 
@@ -135,17 +135,16 @@ impl ReconcilePlanExecutor<'_> {
             })
     }
 
-    /// Tells the name servers the addresses for clients outside of the Kubernetes cluster. Returns
-    /// what is not there yet.
+    /// Tells the name servers the addresses of the listeners. Returns what is not there yet.
     async fn publish_external_addresses(&self) -> Option<String> {
-        self.plan.cluster.access.as_ref()?;
-        let table = access::address_mapping(self.observed);
-        let mut missing = self.observed.external.missing.clone();
-        for (pod, ip) in access::name_servers(&self.plan.cluster, self.observed) {
+        self.plan.cluster.listeners.first()?;
+        let table = listeners::address_mapping(self.observed);
+        let mut missing = (self.observed.listeners.values()).find_map(|own| own.missing.clone());
+        for (pod, ip) in listeners::name_servers(&self.plan.cluster, self.observed) {
             let (name, server) = (&pod.name, host_port(ip, NAME_SERVER_PORT));
             if let Err(e) = self.admin.publish_external_addresses(&server, &table).await {
                 missing.get_or_insert_with(|| {
-                    format!("{name} does not take the addresses for clients outside: {e}")
+                    format!("{name} does not take the addresses of the listeners: {e}")
                 });
             }
         }

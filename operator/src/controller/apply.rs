@@ -18,7 +18,7 @@ use kube::core::{NamespaceResourceScope, Status};
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::{RocketCluster, SecurityEnforcementMode};
-use operator_core::build::DesiredKubeObjects;
+use operator_core::build::{DesiredKubeObjects, LABEL_LISTENER};
 use operator_core::names;
 use operator_core::plan::{ObservedCluster, PodRestart, RefusalReason, RejectedSpecChange};
 use serde::Serialize;
@@ -40,10 +40,8 @@ pub(super) async fn apply(
     seen: &ClusterSnapshot,
 ) -> Result<(BTreeSet<String>, Vec<RejectedSpecChange>), Error> {
     let entries = [names::console, names::grpc_bootstrap].map(|name| name(&cluster.name_any()));
-    let is_external = |name: &str| name.ends_with(&names::external(""));
     let is_for_people = |service: &Service| {
-        let name = service.name_any();
-        entries.contains(&name) || is_external(&name)
+        entries.contains(&service.name_any()) || listener_of(&service.metadata).is_some()
     };
     let (mut optional, needed): (Vec<_>, Vec<_>) =
         objects.services.iter().cloned().partition(is_for_people);
@@ -55,10 +53,10 @@ pub(super) async fn apply(
     } else {
         apply_optional(context, cluster, wanted, live).await?
     };
-    // A cluster is opened to clients outside only when it has the protection of the same spec.
-    let is_open = seen.services.keys().any(|name| is_external(name));
-    if !is_open && (!policies.is_empty() || lacks_security(cluster, &seen.observed)) {
-        optional.retain(|service| !is_external(&service.name_any()));
+    // A listener is opened only when the cluster has the protection of the same spec.
+    if !policies.is_empty() || lacks_security(cluster, &seen.observed) {
+        let open = BTreeSet::from_iter(seen.services.values().filter_map(listener_of));
+        optional.retain(|own| listener_of(&own.metadata).is_none_or(|name| open.contains(name)));
     }
     let (.., services, budgets) = futures::try_join!(
         apply_all(
@@ -85,6 +83,10 @@ pub(super) async fn apply(
     )
     .await?;
     Ok((changed, [services, budgets, policies].concat()))
+}
+
+fn listener_of(service: &ObjectMeta) -> Option<&String> {
+    service.labels.as_ref()?.get(LABEL_LISTENER)
 }
 
 /// Whether a server does not have the TLS, or does not ask for the users, that the spec demands.
@@ -126,7 +128,8 @@ async fn apply_optional<K: ManagedResource>(
         }
         let mut message = error.to_string();
         if message.contains("nodePort") {
-            message.push_str(". Remedy: free the port, or choose another spec.access.firstPort");
+            message
+                .push_str(". Remedy: free the port, or choose another firstPort in spec.listeners");
         }
         refusals.push(RejectedSpecChange {
             reason: RefusalReason::ObjectRefused,

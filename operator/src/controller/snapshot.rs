@@ -19,19 +19,18 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::ListParams;
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Resource, ResourceExt};
-use operator_core::access::{self};
 use operator_core::build::{
     ANNOTATION_IGNORE, ANNOTATION_REBUILD, ANNOTATION_RESTART, CLAIM, ClusterComponent,
     LABEL_CLUSTER, LABEL_COMPONENT, LABEL_MANAGED_BY, LABEL_ZONE, MANAGED_BY, REBUILD_ACCEPT_LOSS,
     enforces_auth, password_rotation_of, tls_of,
 };
-use operator_core::names;
 use operator_core::plan::{
-    ExternalAddresses, ObservedClaim, ObservedCluster, ObservedConsole, ObservedPod,
-    PodRestartUrgency, recorded_keys, requested_size,
+    ObservedClaim, ObservedCluster, ObservedConsole, ObservedPod, PodRestartUrgency, recorded_keys,
+    requested_size,
 };
 use operator_core::record::StatefulSetRecord;
 use operator_core::validate::{ValidatedClusterSpec, size_bytes};
+use operator_core::{listeners, names};
 use operator_executor::{ClusterAdmin, with_existing_brokers};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -271,7 +270,7 @@ impl LiveKubeObjects {
                 .collect(),
             takes_update: false,
             rolls: false,
-            external: ExternalAddresses::default(),
+            listeners: BTreeMap::new(),
             stateful_sets: self.stateful_sets,
             records,
             // Events are read later, and only for missing pods.
@@ -279,7 +278,7 @@ impl LiveKubeObjects {
         };
         // Consumers outside still read from a group that leaves.
         let all = with_existing_brokers(cluster, &observed);
-        observed.external = access::addresses(&all, &observed, services);
+        observed.listeners = listeners::addresses(&all, &observed, services);
         ClusterSnapshot {
             servers: Arc::clone(servers),
             service_accounts: self.service_accounts,

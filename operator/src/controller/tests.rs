@@ -1802,25 +1802,47 @@ async fn a_roll_goes_on_in_spite_of_a_pod_that_the_user_gives_up() {
 #[tokio::test]
 async fn name_servers_learn_the_addresses_for_clients_outside() {
     let fake = FakeKube::default();
-    let access = json!({"type": "NodePort", "firstPort": 30000, "host": "mq.example.org"});
-    fake.user_applies("demo", json!({"mode": "multi-master", "access": access}));
+    let listeners = json!([
+        {"name": "external", "type": "NodePort", "firstPort": 30000, "host": "mq.example.org"},
+        {"name": "vpn", "type": "ClusterIP", "host": "{name}.vpn"},
+    ]);
+    fake.user_applies(
+        "demo",
+        json!({"mode": "multi-master", "listeners": listeners}),
+    );
     let context = fake.context();
     converge(&fake, &context, "demo").await;
     let status = fake.get("rocketclusters", "demo").unwrap()["status"].take();
     assert_eq!(
-        status["nameServers"]["externalAddress"],
-        "mq.example.org:30000"
+        status["listeners"],
+        json!([
+            {"name": "external", "nameServers": "mq.example.org:30000", "grpc": "mq.example.org:30002"},
+            {"name": "vpn", "nameServers": "demo-namesrv.vpn:9876", "grpc": "demo-broker-0-0.vpn:8081"},
+        ])
     );
-    let external = |broker: &Value| broker["externalAddress"].as_str().unwrap().to_owned();
-    let brokers = status["brokers"].as_array().unwrap();
-    assert_eq!(external(&brokers[0]), "mq.example.org:30003");
-    assert_eq!(status["grpc"]["externalAddress"], "mq.example.org:30005");
     let mut wanted = BTreeMap::new();
-    for (broker, grpc) in brokers.iter().zip([30_005, 30_030]) {
-        let own = broker["address"].as_str().unwrap();
-        wanted.insert(own.to_owned(), external(broker));
-        let own = own.replace(":10911", ":8081");
-        wanted.insert(own, format!("mq.example.org:{grpc}"));
+    for (broker, port) in status["brokers"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .zip([30_003, 30_012])
+    {
+        let (own, pod) = (
+            broker["address"].as_str().unwrap(),
+            broker["pod"].as_str().unwrap(),
+        );
+        for (listener, host, main, grpc) in [
+            ("external", "mq.example.org".to_owned(), port, port - 1),
+            ("vpn", format!("{pod}.vpn"), 10_911, 8_081),
+        ] {
+            assert_eq!(
+                broker["listenerAddresses"][listener],
+                format!("{host}:{main}")
+            );
+            let key = format!("{listener}/{own}");
+            wanted.insert(key.replace(":10911", ":8081"), format!("{host}:{grpc}"));
+            wanted.insert(key, format!("{host}:{main}"));
+        }
     }
     let announced = fake.state().announced.clone();
     assert_eq!(announced.len(), 2);
@@ -1835,7 +1857,7 @@ async fn name_servers_learn_the_addresses_for_clients_outside() {
         .iter()
         .map(|p| &p["nodePort"])
         .collect();
-    assert_eq!(ports, [&json!(30028), &json!(30026), &json!(30030)]);
+    assert_eq!(ports, [&json!(30012), &json!(30010), &json!(30011)]);
 
     fake.user_applies("demo", json!({"mode": "multi-master"}));
     converge(&fake, &context, "demo").await;

@@ -152,7 +152,7 @@ fn convert_cluster(
         .filter(|field| !cluster["spec"][field].is_null())
     {
         old.warnings.push(format!(
-            "spec.{field} is left out: see spec.access and spec.broker.backup"
+            "spec.{field} is left out: see spec.listeners and spec.broker.backup"
         ));
     }
     old.converted(new)

@@ -91,13 +91,11 @@ fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
     if let Some(grpc) = &status.grpc {
         out += &format!("  for clients that speak gRPC: {}\n", grpc.address);
     }
-    let servers = status.name_servers.as_ref();
-    if let Some(servers) = servers.and_then(|servers| servers.external_address.as_ref()) {
-        out += &format!("  name servers for clients outside: {servers}\n");
-    }
-    let grpc = status.grpc.as_ref();
-    if let Some(grpc) = grpc.and_then(|grpc| grpc.external_address.as_ref()) {
-        out += &format!("  for clients outside that speak gRPC: {grpc}\n");
+    for listener in &status.listeners {
+        let [servers, grpc] = [&listener.name_servers, &listener.grpc]
+            .map(|address| address.as_deref().unwrap_or("no address yet"));
+        let name = &listener.name;
+        out += &format!("  listener {name}: name servers {servers}, gRPC {grpc}\n");
     }
     if let Some(console) = &status.console {
         let address = console

@@ -228,9 +228,9 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     let mut cluster =
         validate(&cluster, &defaults).map_err(|invalid| ManifestProblems::all(invalid.0))?;
     let mut warnings = Vec::from_iter(cluster.security.warning().map(str::to_owned));
-    if cluster.access.take().is_some() {
+    if !std::mem::take(&mut cluster.listeners).is_empty() {
         let why = "all clients on this computer reach the brokers' own addresses";
-        warnings.push(format!("spec.access has no effect here: {why}"));
+        warnings.push(format!("spec.listeners has no effect here: {why}"));
     }
     if !std::mem::take(&mut cluster.broker.scale_in.lost_broker_groups).is_empty() {
         let why = "a local group is removed only while its master runs";

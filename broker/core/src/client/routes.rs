@@ -26,7 +26,7 @@ type GrpcPortsByBrokerAddress = Arc<BTreeMap<String, u16>>;
 /// A route, and when it was asked for.
 type CachedTopicRoute = (Instant, (Arc<TopicRouteData>, GrpcPortsByBrokerAddress));
 
-/// Addresses of brokers for clients outside, by those inside.
+/// Addresses of brokers for clients outside, by [`protocol::constants::external_address_key`].
 type ExternalBrokerAddressMap = Arc<BTreeMap<String, String>>;
 
 /// Routes of topics, which the broker asks the name servers for on behalf of clients.

@@ -46,6 +46,8 @@ pub struct ServerConfig {
     pub shutdown_linger: Duration,
     /// Certificates, if connections with TLS are accepted. Default: none.
     pub tls: Option<Arc<TlsContext>>,
+    /// Whether this port refuses connections without TLS. Default: as `tls.server.mode` says.
+    pub requires_tls: Option<bool>,
     /// Set if connections may begin with a header of the PROXY protocol. Default: none.
     pub proxy_protocol: Option<TrustedProxies>,
     /// Set if the port also answers `GET /readyz`. Default: none.
@@ -65,6 +67,7 @@ impl Default for ServerConfig {
             outbox_hard_limit_bytes: 64 * 1024 * 1024,
             shutdown_linger: Duration::from_secs(1),
             tls: None,
+            requires_tls: None,
             proxy_protocol: None,
             readiness: None,
         }

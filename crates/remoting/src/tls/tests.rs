@@ -265,7 +265,7 @@ async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
             stream
         };
         let accept = async {
-            tls.accept_or_log(listener.accept().await.unwrap().0.into())
+            tls.accept_or_log(listener.accept().await.unwrap().0.into(), None)
                 .await
                 .unwrap()
         };

@@ -1,6 +1,5 @@
 //! The custom resources, one file for each kind.
 
-mod access;
 mod backup;
 mod bootstrap;
 mod cluster_reference;
@@ -8,6 +7,7 @@ mod console;
 mod disruption_budget;
 mod duration;
 mod failover;
+mod listener;
 mod metadata_status;
 mod migration;
 mod network_policy;
@@ -29,7 +29,6 @@ mod updates;
 
 use std::collections::BTreeMap;
 
-pub use access::{ExternalAccessSpec, ExternalAccessType, ExternalTrafficPolicy, IpFamilyPolicy};
 pub use backup::{BackupSpec, RestoreDrillSpec, RestoreDrillStatus, RestoreSpec};
 pub use bootstrap::BootstrapSpec;
 pub use cluster_reference::{ClusterReference, LocalClusterReference};
@@ -42,6 +41,11 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinition, JSON, JSONSchemaProps, JSONSchemaPropsOrArray, JSONSchemaPropsOrBool,
 };
 use kube::CustomResourceExt;
+pub(crate) use listener::HOST_PLACEHOLDER;
+pub use listener::{
+    ExternalTrafficPolicy, IpFamilyPolicy, ListenerBrokerSpec, ListenerSpec, ListenerStatus,
+    ListenerTlsSpec, ListenerType, MAX_LISTENER_NAME_LENGTH, MAX_LISTENERS, PORTS_PER_BROKER,
+};
 pub use metadata_status::{MetadataResourceStatus, ServiceBindingReference, UserCredentialsStatus};
 pub use migration::{MigrationSpec, MigrationStatus, MigrationStep};
 pub use network_policy::{NetworkPolicyEgressSpec, NetworkPolicySpec};

@@ -15,12 +15,12 @@ use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use super::access::ExternalAccessSpec;
 use super::backup::{BackupSpec, RestoreSpec};
 use super::bootstrap::BootstrapSpec;
 use super::console::ConsoleSpec;
 use super::disruption_budget::DisruptionBudgetSpec;
 use super::failover::FailoverSpec;
+use super::listener::{ListenerSpec, MAX_LISTENERS};
 use super::migration::MigrationSpec;
 use super::network_policy::NetworkPolicySpec;
 use super::pod::PodOverrides;
@@ -97,6 +97,8 @@ pub const MAX_NAME_LENGTH: usize = 41;
         .message("with spec.broker.failover a majority of the name servers elects the masters, and it must survive the loss of one: set nameServer.replicas to 3 or 5"),
     validation = Rule::new("!has(self.broker) || !has(self.broker.failover) || !has(oldSelf.broker) || !has(oldSelf.broker.failover) || (has(self.nameServer) && has(self.nameServer.replicas) ? self.nameServer.replicas : 3) == (has(oldSelf.nameServer) && has(oldSelf.nameServer.replicas) ? oldSelf.nameServer.replicas : 3)")
         .message("nameServer.replicas cannot be changed while the name servers elect the masters: remove spec.broker.failover first, and add it again afterwards"),
+    validation = Rule::new("!has(self.listeners) || self.listeners.all(l, !has(l.tls)) || has(self.security) && has(self.security.tls)")
+        .message("tls of a listener needs spec.security.tls, which has the certificate; with mode Permissive there, clients inside need no TLS"),
     validation = Rule::new("!has(self.bootstrap) || !has(self.bootstrap.restore) || (has(oldSelf.bootstrap) && has(oldSelf.bootstrap.restore))")
         .message("spec.bootstrap.restore is for a new cluster, because existing data is never replaced: create another RocketCluster"),
     validation = Rule::new("!has(self.bootstrap) || !has(self.bootstrap.migration) || (has(oldSelf.bootstrap) && has(oldSelf.bootstrap.migration))")
@@ -131,9 +133,17 @@ pub struct RocketClusterSpec {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub labels: BTreeMap<String, String>,
-    /// Access for clients outside of the Kubernetes cluster. Default: none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub access: Option<ExternalAccessSpec>,
+    /// More ways to the name servers and brokers, for example from outside of the Kubernetes
+    /// cluster. Adding or removing one restarts the pods one by one. Default: only the Services for
+    /// clients inside, which are always there.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(
+        length(max = MAX_LISTENERS),
+        extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"])
+    )]
+    #[x_kube(validation = Rule::new("size(self.filter(l, l.type == 'HostPort')) <= 1")
+        .message("only one listener can have the standard ports of the nodes (HostPort)"))]
+    pub listeners: Vec<ListenerSpec>,
     /// Web pages that show the cluster; `console: {}` is enough. Default: none. Without
     /// sign-in (`signIn`, `proxy`), whoever reaches them can read all messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]

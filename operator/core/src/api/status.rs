@@ -3,6 +3,8 @@
 //! Nothing in it changes with traffic, and every list has a key and a bound. The rows of long lists
 //! are atomic, so that `managedFields` does not repeat each of their fields.
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -10,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::backup::RestoreDrillStatus;
 use super::console::ConsoleStatus;
 use super::failover::ElectionStatus;
+use super::listener::{ListenerStatus, MAX_LISTENERS};
 use super::migration::MigrationStatus;
 use super::rocket_cluster::{MAX_GROUPS, MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP};
 use super::scaling::ScaleInStatus;
@@ -52,6 +55,11 @@ pub struct RocketClusterStatus {
     /// Addresses for clients that speak gRPC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grpc: Option<GrpcEndpointStatus>,
+    /// One row for each entry of spec.listeners.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = MAX_LISTENERS))]
+    #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
+    pub listeners: Vec<ListenerStatus>,
     /// One row for each broker. If desiredBrokers is above 200, whole groups are left out: first
     /// those whose brokers are all ready and up to date.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -149,9 +157,6 @@ pub struct NameServersStatus {
     /// `http://name:port`, for Go clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http_address: Option<String>,
-    /// The address for clients outside of the Kubernetes cluster.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub external_address: Option<String>,
     /// The addresses of all name servers, separated by `;`, for tools that must reach each of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes: Option<String>,
@@ -190,10 +195,6 @@ pub struct PodPlacement {
 pub struct GrpcEndpointStatus {
     /// `name:port`.
     pub address: String,
-    /// The same for clients outside of the Kubernetes cluster. Several addresses are separated by
-    /// `;`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub external_address: Option<String>,
 }
 
 /// One broker group.
@@ -270,9 +271,9 @@ pub struct BrokerStatus {
     /// The address given to clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// The address for clients outside of the Kubernetes cluster.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub external_address: Option<String>,
+    /// The address given to the clients of each listener, by its name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub listener_addresses: BTreeMap<String, String>,
     /// Whether the pod is ready and every name server knows the broker.
     pub ready: bool,
     /// Whether every name server knows the broker under its address.

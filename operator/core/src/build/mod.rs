@@ -9,13 +9,13 @@
 //! Invariants: no object's name contains a role, because roles move between brokers. A broker's
 //! advertised address is the ClusterIP of its own Service, so it survives restarts.
 
-mod access;
 mod backup;
 pub(crate) mod config;
 pub(crate) mod console;
 pub(crate) mod disruption_budget;
 pub(crate) mod failover;
 mod image_check;
+mod listeners;
 mod migration;
 mod network_policy;
 mod pod;
@@ -46,7 +46,7 @@ use kube::ResourceExt as _;
 pub use security::{enforces_auth, password_rotation_of, tls_of};
 pub(crate) use stateful_set::retention;
 
-use crate::api::{BrokerStatusRole, ClusterMode, ExternalAccessType, GROUP, VERSION};
+use crate::api::{BrokerStatusRole, ClusterMode, GROUP, VERSION};
 use crate::names;
 pub use crate::names::{BACKUP, RESTORE, TLS_VOLUMES};
 use crate::record::{AppliedPodSettings, StatefulSetRecord, StatefulSetRecords, config_hashes};
@@ -54,8 +54,6 @@ use crate::validate::ValidatedClusterSpec;
 
 /// Port of the name servers.
 pub const NAME_SERVER_PORT: i32 = 9876;
-/// Port of the name servers for clients outside of the Kubernetes cluster.
-pub const NAME_SERVER_EXTERNAL_PORT: i32 = 9878;
 /// Port of the controller in the name servers, with failover.
 pub const CONTROLLER_PORT: i32 = 9879;
 /// Main port of a broker.
@@ -65,8 +63,6 @@ pub const BROKER_VIP_PORT: i32 = 10909;
 /// Port of a broker for gRPC clients. Clients rely on its distance from the main port, which is the
 /// same on all brokers.
 pub const BROKER_GRPC_PORT: i32 = 8081;
-/// Port of a broker for gRPC clients outside of the Kubernetes cluster.
-pub const BROKER_GRPC_EXTERNAL_PORT: i32 = 8082;
 /// Port for replication to slaves.
 pub const BROKER_HA_PORT: i32 = 10912;
 /// Port for the other members of a dledger group.
@@ -84,6 +80,8 @@ pub const BACKUP_PORT: i32 = 10914;
 pub const LABEL_CLUSTER: &str = "rocketcluster.io/cluster";
 /// The broker group to which an object belongs.
 pub const LABEL_GROUP: &str = "rocketcluster.io/group";
+/// The listener to which a Service belongs.
+pub const LABEL_LISTENER: &str = "rocketcluster.io/listener";
 /// `namesrv`, `broker` or `console`.
 pub const LABEL_COMPONENT: &str = "rocketcluster.io/component";
 /// The label in which Kubernetes gives the name of a StatefulSet's pod.
@@ -216,7 +214,9 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
     objects
         .config_maps
         .extend(backup::restore_config_map(cluster));
-    objects.services.extend(access::services(cluster));
+    for listener in &cluster.listeners {
+        (objects.services).extend(listeners::services(cluster, listener));
+    }
     console::add(cluster, &mut objects);
     for (set, files) in objects.stateful_sets.iter().zip(&objects.config_maps) {
         (objects.records).insert(set.name_any(), record(cluster, set, files));
@@ -575,14 +575,6 @@ fn broker_service(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> S
         ("fast", BROKER_VIP_PORT),
         ("grpc", BROKER_GRPC_PORT),
     ];
-    // A proxy of the user's connects to this Service.
-    if cluster
-        .access
-        .as_ref()
-        .is_some_and(|access| access.r#type == ExternalAccessType::ClusterIP)
-    {
-        open.push(("grpc-external", BROKER_GRPC_EXTERNAL_PORT));
-    }
     // Name servers announce a master's replication port under this address. Stock slaves use it.
     if cluster.mode != ClusterMode::DLedger {
         open.push(("ha", BROKER_HA_PORT));

@@ -10,9 +10,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{
-    BACKUP_PORT, BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_HTTP_PORT, BROKER_PORT,
-    BROKER_VIP_PORT, CONSOLE_PORT, NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_HTTP_PORT,
-    NAME_SERVER_PORT, meta, names, selector,
+    BACKUP_PORT, BROKER_GRPC_PORT, BROKER_HTTP_PORT, BROKER_PORT, BROKER_VIP_PORT, CONSOLE_PORT,
+    NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT, listeners, meta, names, selector,
 };
 use crate::validate::ValidatedClusterSpec;
 
@@ -45,9 +44,7 @@ pub(super) fn build(cluster: &ValidatedClusterSpec) -> Option<NetworkPolicy> {
         BROKER_VIP_PORT,
         BROKER_GRPC_PORT,
     ];
-    if cluster.access.is_some() {
-        client_ports.extend([NAME_SERVER_EXTERNAL_PORT, BROKER_GRPC_EXTERNAL_PORT]);
-    }
+    client_ports.extend(listeners::admitted_ports(cluster));
     let mut metrics_ports = vec![NAME_SERVER_HTTP_PORT, BROKER_HTTP_PORT];
     if cluster.broker.backup.is_some() {
         metrics_ports.push(BACKUP_PORT);

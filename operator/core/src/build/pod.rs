@@ -15,7 +15,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{
-    CLAIM, CONFIG_DIR, ClusterComponent, DATA_DIR, LABEL_ZONE, access, backup, console, labels,
+    CLAIM, CONFIG_DIR, ClusterComponent, DATA_DIR, LABEL_ZONE, backup, console, labels, listeners,
     names, security, selector,
 };
 use crate::api::{self, AntiAffinity, ClusterMode, ZoneSpread};
@@ -172,10 +172,10 @@ fn container(pod: &PodTemplateParams<'_>) -> Container {
                 .map(|(name, port)| ContainerPort {
                     name: Some((*name).to_owned()),
                     container_port: *port,
-                    host_port: access::host_port(pod.cluster, pod.component, *port),
                     protocol: Some("TCP".to_owned()),
                     ..ContainerPort::default()
                 })
+                .chain(listeners::ports(pod.cluster, pod.component))
                 .collect(),
         ),
         resources: Some(pod.resources.clone()),

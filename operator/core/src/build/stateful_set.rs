@@ -13,9 +13,9 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 
 use super::{
-    BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_HTTP_PORT, BROKER_PORT, BROKER_VIP_PORT,
-    CLAIM, CONFIG_DIR, ClusterComponent, NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_HTTP_PORT,
-    NAME_SERVER_PORT, controller_port, meta, names, pod, replication_port, security, selector,
+    BROKER_GRPC_PORT, BROKER_HTTP_PORT, BROKER_PORT, BROKER_VIP_PORT, CLAIM, CONFIG_DIR,
+    ClusterComponent, NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT, controller_port, meta, names, pod,
+    replication_port, security, selector,
 };
 use crate::api::{StorageSpec, VolumeRetentionPolicy};
 use crate::validate::ValidatedClusterSpec;
@@ -61,9 +61,6 @@ pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
         ("remoting", NAME_SERVER_PORT),
         ("http", NAME_SERVER_HTTP_PORT),
     ];
-    if cluster.access.is_some() {
-        ports.push(("external", NAME_SERVER_EXTERNAL_PORT));
-    }
     ports.extend(controller_port(cluster));
     let template = pod::template(&pod::PodTemplateParams {
         cluster,
@@ -93,16 +90,13 @@ pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
 
 pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet {
     let spec = &cluster.broker;
-    let mut ports = vec![
+    let ports = [
         ("remoting", BROKER_PORT),
         ("fast", BROKER_VIP_PORT),
         replication_port(cluster.mode),
         ("http", BROKER_HTTP_PORT),
         ("grpc", BROKER_GRPC_PORT),
     ];
-    if cluster.access.is_some() {
-        ports.push(("grpc-external", BROKER_GRPC_EXTERNAL_PORT));
-    }
     let template = pod::template(&pod::PodTemplateParams {
         cluster,
         component: ClusterComponent::Broker,

@@ -741,13 +741,15 @@ fn pods_take_what_platforms_add() {
 
 #[test]
 fn services_for_clients_outside_take_the_policies_of_the_spec() {
-    let access = json!({"type": "NodePort", "firstPort": 30001, "host": "mq.example.org"});
-    let mut more = access.clone();
+    let listener = json!({"name": "external", "type": "NodePort", "firstPort": 30001, "host": "{name}.example.org"});
+    let mut more = listener.clone();
+    more["annotations"] = json!({"dns": "{host}", "tier": "shared"});
+    more["brokers"] = json!([{"pod": "demo-broker-1-0", "host": "b.example.org", "annotations": {"tier": "own"}}]);
     more["externalTrafficPolicy"] = json!("Local");
     more["ipFamilyPolicy"] = json!("PreferDualStack");
     more["grpcBootstrapPort"] = json!(30000);
     let [plain, objects] =
-        [access, more].map(|a| built(json!({"mode": "multi-master", "access": a})));
+        [listener, more].map(|own| built(json!({"mode": "multi-master", "listeners": [own]})));
     assert_eq!(
         plain.stateful_sets, objects.stateful_sets,
         "no pod restarts"
@@ -762,9 +764,20 @@ fn services_for_clients_outside_take_the_policies_of_the_spec() {
     }
     let bootstrap = &outside["demo-grpc-external"];
     assert_eq!(bootstrap["ports"][0]["nodePort"], 30000);
+    let annotations = |name: &str| {
+        let mut all = objects.services.iter().map(|service| &service.metadata);
+        json!(
+            all.find(|meta| meta.name.as_deref() == Some(name))
+                .unwrap()
+                .annotations
+        )
+    };
     assert_eq!(
-        bootstrap["ports"][0]["targetPort"],
-        BROKER_GRPC_EXTERNAL_PORT
+        ["demo-broker-0-0-external", "demo-broker-1-0-external"].map(annotations),
+        [
+            json!({"dns": "demo-broker-0-0.example.org", "tier": "shared"}),
+            json!({"dns": "b.example.org", "tier": "own"})
+        ]
     );
     assert_eq!(
         bootstrap["selector"],
@@ -837,51 +850,67 @@ fn a_console_has_a_deployment_a_service_and_an_ingress_if_it_is_asked_for() {
     assert_eq!(policy["ingress"][3]["ports"][0]["port"], 8090);
 }
 
-/// The port of a broker for gRPC clients outside, from the Service to the process.
+/// From each port of a Service, through the pod and the NetworkPolicy, to the key of the process.
 #[test]
-fn grpc_clients_outside_have_a_port_of_their_own() {
-    let with = |access: Value| {
-        let spec = json!({"mode": "single-master", "access": access, "networkPolicy": {}});
-        let objects = built(spec);
-        let conf = objects.config_of("demo-broker-0-0").unwrap();
-        assert!(conf.contains("\nexternalGrpcServerPort=8082\n"), "{conf}");
-        let policy = serde_json::to_value(&objects.network_policies[0].spec).unwrap();
-        let admitted = policy["ingress"][1]["ports"].as_array().unwrap();
-        assert!(admitted.iter().any(|port| port["port"] == 8082));
-        let named = |name: &str| {
-            let mut all = objects.services.iter();
-            let service = all.find(|s| s.metadata.name.as_deref() == Some(name))?;
-            service
-                .spec
-                .as_ref()?
-                .ports
-                .as_ref()?
-                .iter()
-                .map(|port| serde_json::to_value(port).unwrap())
-                .find(|port| port["targetPort"] == 8082)
-        };
-        let own = named("demo-broker-0-0");
-        let pod = objects.stateful_sets.last().unwrap().spec.as_ref().unwrap();
-        let pod = serde_json::to_value(&pod.template).unwrap();
-        let ports = pod["spec"]["containers"][0]["ports"].as_array().unwrap();
-        let open = ports.iter().find(|port| port["containerPort"] == 8082);
-        let on_host = open.unwrap()["hostPort"].clone();
-        (named("demo-broker-0-0-external").or(own), on_host)
-    };
-    let (service, on_host) = with(json!({"type": "NodePort", "firstPort": 30000}));
-    let service = service.unwrap();
-    assert_eq!(
-        (&service["port"], &service["nodePort"]),
-        (&json!(8081), &json!(30005))
+fn the_services_of_a_listener_lead_to_its_own_ports() {
+    let listeners = json!([
+        {"name": "vpn", "type": "LoadBalancer"},
+        {"name": "public", "type": "NodePort", "firstPort": 30000, "tls": {}},
+        {"name": "legacy", "type": "ClusterIP", "tls": {"mode": "Permissive"}},
+        {"name": "edge", "type": "HostPort"},
+    ]);
+    let objects = built(
+        json!({"mode": "single-master", "listeners": listeners, "networkPolicy": {}, "security": {"tls": {}}}),
     );
-    assert_eq!(on_host, Value::Null);
-    let (service, _) = with(json!({"type": "LoadBalancer"}));
-    assert_eq!(service.unwrap()["port"], 8081);
-    let (service, _) =
-        with(json!({"type": "ClusterIP", "host": "mq.example.org", "firstPort": 9000}));
-    assert_eq!(service.unwrap()["port"], 8082);
-    let (service, on_host) = with(json!({"type": "HostPort"}));
-    assert_eq!((service, on_host), (None, json!(8082)));
+    let policy = json!(objects.network_policies[0].spec);
+    let admitted = policy["ingress"][1]["ports"].as_array().unwrap();
+    let container_port = |set: usize, name: &Value| {
+        let pod = json!(objects.stateful_sets[set].spec)["template"]["spec"].take();
+        let mut ports = pod["containers"][0]["ports"].as_array().unwrap().iter();
+        ports.find(|port| port["name"] == *name).unwrap().clone()
+    };
+    for (set, service, pod) in [
+        (0, "demo-namesrv", "demo-namesrv-0"),
+        (1, "demo-broker-0-0", "demo-broker-0-0"),
+    ] {
+        let conf = objects.config_of(pod).unwrap();
+        let key = conf
+            .lines()
+            .find_map(|line| line.strip_prefix("externalListeners="));
+        for (name, tls) in [
+            ("vpn", ""),
+            ("public", ",tls=enforcing"),
+            ("legacy", ",tls=permissive"),
+        ] {
+            let own = Some(format!("{service}-{name}"));
+            let own = objects.services.iter().find(|s| s.metadata.name == own);
+            let ports = json!(own.unwrap().spec)["ports"].take();
+            let targets = Vec::from_iter(ports.as_array().unwrap().iter().map(|port| {
+                let number = container_port(set, &port["targetPort"])["containerPort"].take();
+                assert!(admitted.iter().any(|open| open["port"] == number));
+                number.as_i64().unwrap()
+            }));
+            let expected = match targets[..] {
+                [main] => format!("name={name},port={main}{tls}"),
+                [main, fast, grpc] if fast == main - 2 => {
+                    format!("name={name},port={main},grpcPort={grpc}{tls}")
+                }
+                _ => panic!("{targets:?}"),
+            };
+            assert!(
+                key.unwrap().split(';').any(|entry| entry == expected),
+                "{conf}"
+            );
+        }
+    }
+    let on_node = [
+        (0, "edge-main"),
+        (1, "edge-main"),
+        (1, "edge-grpc"),
+        (1, "vpn-main"),
+    ]
+    .map(|(set, name)| container_port(set, &json!(name))["hostPort"].as_i64());
+    assert_eq!(on_node, [Some(9876), Some(10911), Some(8081), None]);
 }
 
 #[test]

@@ -57,7 +57,9 @@ pub fn lend_services(plan: &mut ReconcilePlan, observed: &ObservedCluster) {
                 (true, Some(master)) => Some(master),
                 (false, _) => None,
             };
-            let own = [Some(away.clone()), Some(names::external(away))];
+            let listeners = plan.cluster.listeners.iter();
+            let own = listeners.map(|listener| names::listener_service(away, &listener.name));
+            let own = Vec::from_iter(own.chain([away.clone()]).map(Some));
             let services = plan.objects.services.iter_mut();
             let services = services.filter(|service| own.contains(&service.metadata.name));
             for spec in services.filter_map(|service| service.spec.as_mut()) {

@@ -24,8 +24,8 @@ use crate::validate::{PasswordRotation, ValidatedTlsSpec};
 pub struct ObservedCluster {
     /// When it was observed.
     pub now: Timestamp,
-    /// Addresses for clients outside of the Kubernetes cluster.
-    pub external: ExternalAddresses,
+    /// The addresses of each listener, by its name.
+    pub listeners: BTreeMap<String, ListenerAddresses>,
     /// StatefulSets of this cluster, including those that are no longer wanted.
     pub stateful_sets: Vec<StatefulSet>,
     /// What the last plan has recorded, also about StatefulSets that somebody has deleted.
@@ -386,9 +386,9 @@ impl ObservedRaftPeer {
     }
 }
 
-/// What clients outside use.
+/// What the clients of one listener use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ExternalAddresses {
+pub struct ListenerAddresses {
     /// `host:port` of each broker that has one, by pod.
     pub brokers: BTreeMap<String, String>,
     /// The same for clients that speak gRPC.
@@ -401,10 +401,10 @@ pub struct ExternalAddresses {
     pub missing: Option<String>,
 }
 
-/// Limit of the brokers in [`ExternalAddresses::grpc_endpoints`].
+/// Limit of the brokers in [`ListenerAddresses::grpc_endpoints`].
 const MAX_GRPC_ENDPOINTS: usize = 6;
 
-impl ExternalAddresses {
+impl ListenerAddresses {
     /// The brokers that clients which speak gRPC ask first; these tell them the others. Java's
     /// clients take several IPs, but only one name.
     pub fn grpc_endpoints(&self) -> Option<String> {

@@ -35,7 +35,7 @@ pub enum WaitReason {
     /// Kubernetes has not seen the last change of a StatefulSet.
     Revision,
     VolumeExpansion,
-    /// An address for clients outside of the Kubernetes cluster is missing.
+    /// An address of a listener is missing.
     ExternalAddress,
 }
 

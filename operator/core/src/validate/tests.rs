@@ -634,8 +634,28 @@ fn what_platforms_add_must_not_collide_with_the_operator() {
             "initContainers: with spec.bootstrap.restore",
         ),
         (
-            json!({"access": {"type": "NodePort", "host": "mq", "firstPort": 30000, "grpcBootstrapPort": 30005}}),
+            json!({"listeners": [{"name": "a", "type": "NodePort", "host": "mq", "firstPort": 30000, "grpcBootstrapPort": 30005}]}),
             "choose one below firstPort",
+        ),
+        (
+            json!({"listeners": [{"name": "a", "type": "NodePort", "firstPort": 65500, "portsPerGroup": 27}], "mode": "multi-master"}),
+            "there is none above 65535",
+        ),
+        (
+            json!({"listeners": [{"name": "a", "type": "NodePort", "firstPort": 30000, "portsPerGroup": 3}], "mode": "dledger"}),
+            "portsPerGroup: must be 9 or more",
+        ),
+        (
+            json!({"listeners": [{"name": "a", "type": "HostPort", "tls": {}}]}),
+            "needs spec.security.tls",
+        ),
+        (
+            json!({"listeners": [{"name": "a", "type": "HostPort", "tls": {}}], "security": {"tls": {"mode": "Permissive", "requireClientCertificates": true}}}),
+            "is for all listeners",
+        ),
+        (
+            json!({"listeners": [{"name": "a", "type": "HostPort", "brokers": [{"pod": "other-broker-0-0"}]}]}),
+            "is no broker pod",
         ),
         (
             json!({"networkPolicy": {"egress": {}}, "broker": {"backup": {"to": "s3://b"}}}),

@@ -61,8 +61,8 @@ impl SecretReconciler<'_> {
             ca = adopted;
         }
         let mut wanted = found.clone();
-        let can_stay = is_current(&ca, &found, seconds)
-            && security::covers_external_host(self.validated, &found);
+        let can_stay =
+            is_current(&ca, &found, seconds) && security::covers_listeners(self.validated, &found);
         if authority::can_sign(&ca) && !can_stay {
             wanted.extend(issue(&ca)?);
         }

@@ -257,7 +257,7 @@ fn selected(fake: &FakeKube, service: &str) -> String {
 #[tokio::test]
 async fn the_service_of_a_member_is_lent_while_it_is_away() {
     for mut spec in [spec(1, json!({})), json!({"mode": "dledger"})] {
-        spec["access"] = json!({"type": "NodePort"});
+        spec["listeners"] = json!([{"name": "external", "type": "NodePort", "firstPort": 30000}]);
         let fake = FakeKube::default();
         fake.user_applies("demo", spec);
         let context = fake.context();

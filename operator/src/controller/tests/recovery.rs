@@ -22,7 +22,7 @@ async fn a_node_port_that_is_taken_holds_nothing_else_back() {
     let (fake, context) = running(multi_master()).await;
     fake.state().taken_ports.insert(30_003);
     let mut spec = multi_master();
-    spec["access"] = json!({"type": "NodePort", "firstPort": 30000, "host": "mq.example.org"});
+    spec["listeners"] = json!([{"name": "external", "type": "NodePort", "firstPort": 30000, "host": "mq.example.org"}]);
     spec["broker"] = json!({"groups": 3});
     let run = async |spec: &Value, rounds: usize| {
         fake.user_applies("demo", spec.clone());
@@ -35,10 +35,12 @@ async fn a_node_port_that_is_taken_holds_nothing_else_back() {
     assert_eq!((restarts(&fake).len(), fake.names("pods").len()), (4, 5));
     let (_, reason, message) = condition(&fake, "demo", "Degraded");
     assert_eq!(reason, "ObjectRefused");
-    assert!(message.contains("spec.access.firstPort"), "{message}");
+    assert!(message.contains("firstPort in spec.listeners"), "{message}");
     // Clients outside are not sent to the owner of the port.
     let brokers = fake.get("rocketclusters", "demo").unwrap()["status"]["brokers"].take();
-    assert!(brokers[0]["externalAddress"].is_null() && brokers[1]["externalAddress"].is_string());
+    assert!(
+        brokers[0]["listenerAddresses"].is_null() && brokers[1]["listenerAddresses"].is_object()
+    );
     spec["hibernated"] = json!(true);
     run(&spec, 1).await;
     assert_eq!(fake.names("pods"), [""; 0]);
@@ -54,7 +56,7 @@ async fn a_grpc_service_whose_name_and_port_are_taken_holds_nothing_else_back() 
     fake.insert("services", json!({"metadata": metadata}));
     fake.state().taken_ports.insert(30_000);
     let mut spec = multi_master();
-    spec["access"] = json!({"type": "NodePort", "firstPort": 30001, "host": "mq.example.org", "grpcBootstrapPort": 30000});
+    spec["listeners"] = json!([{"name": "external", "type": "NodePort", "firstPort": 30001, "host": "mq.example.org", "grpcBootstrapPort": 30000}]);
     fake.user_applies("demo", spec);
     let context = fake.context();
     for _ in 0..20 {
@@ -63,8 +65,8 @@ async fn a_grpc_service_whose_name_and_port_are_taken_holds_nothing_else_back() 
     }
     assert!(fake.all_are_ready());
     assert_eq!(condition(&fake, "demo", "Degraded").1, "ObjectRefused");
-    let grpc = fake.get("rocketclusters", "demo").unwrap()["status"]["grpc"].take();
-    assert_eq!(grpc["externalAddress"], "mq.example.org:30006");
+    let grpc = fake.get("rocketclusters", "demo").unwrap()["status"]["listeners"][0]["grpc"].take();
+    assert_eq!(grpc, "mq.example.org:30003");
 }
 
 #[tokio::test]

@@ -389,12 +389,16 @@ async fn the_certificate_follows_the_host_for_clients_outside() {
         let ByteString(der) = serde_json::from_value(json!(text)).unwrap();
         der.windows(host.len()).any(|part| part == host.as_bytes())
     };
-    for host in ["mq.example.org", "other.example.org"] {
-        assert!(!has_name(host));
-        spec["access"] = json!({"type": "NodePort", "firstPort": 30000, "host": host});
+    for (host, name) in [
+        ("mq.example.org", "mq.example.org"),
+        ("b-{name}.example.org", "*.example.org"),
+    ] {
+        assert!(!has_name(name));
+        spec["listeners"] =
+            json!([{"name": "external", "type": "NodePort", "firstPort": 30000, "host": host}]);
         fake.user_applies("demo", spec.clone());
         converge(&fake, &context, "demo").await;
-        assert!(has_name(host));
+        assert!(has_name(name));
         let issued = secrets(&fake);
         converge(&fake, &fake.context(), "demo").await;
         assert!(secrets(&fake) == issued);
@@ -407,14 +411,17 @@ fn has_external_service(fake: &FakeKube) -> bool {
 }
 
 fn with_node_ports() -> Value {
-    let access = json!({"type": "NodePort", "firstPort": 30000, "host": "mq.example.org"});
-    json!({"mode": "single-master", "access": access})
+    let listener = json!({"name": "external", "type": "NodePort", "firstPort": 30000, "host": "mq.example.org"});
+    json!({"mode": "single-master", "listeners": [listener]})
 }
 
 #[tokio::test]
-async fn access_is_opened_only_when_all_servers_have_the_security_of_the_same_edit() {
-    let (fake, context) = running(json!({"mode": "single-master"})).await;
+async fn a_listener_is_opened_only_when_all_servers_have_the_security_of_the_same_edit() {
+    // Another one is open already.
+    let vpn = json!({"name": "vpn", "type": "ClusterIP"});
+    let (fake, context) = running(json!({"mode": "single-master", "listeners": [vpn]})).await;
     let mut spec = with_node_ports();
+    spec["listeners"].as_array_mut().unwrap().push(vpn);
     spec["security"] = enforcing(Some("mine"))["security"].take();
     fake.user_applies("demo", spec);
     nodes::reconcile_times(&fake, &context, 10).await;
@@ -427,7 +434,7 @@ async fn access_is_opened_only_when_all_servers_have_the_security_of_the_same_ed
 }
 
 #[tokio::test]
-async fn access_is_opened_only_with_the_network_policy_of_the_same_edit() {
+async fn a_listener_is_opened_only_with_the_network_policy_of_the_same_edit() {
     let mut spec = with_node_ports();
     spec["networkPolicy"] = json!({});
     let (other, _) = running(spec.clone()).await;

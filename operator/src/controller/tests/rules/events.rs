@@ -79,7 +79,7 @@ pub(super) const THEMES: &[HistoryTheme] = &[
     },
     HistoryTheme {
         start: r#"{"mode": "2m-2s-async", "updates": {"policy": "Manual"}}"#,
-        fields: &["image.tag", "image.tag", "mode", "broker.config", "broker.failover", "access", "updates.skipImageCheck"],
+        fields: &["image.tag", "image.tag", "mode", "broker.config", "broker.failover", "listeners", "updates.skipImageCheck"],
         events: &[ChangeCluster, ChangeCluster, UpgradeOperator, KillOperator, TakeNodePort, Evict, DeleteClaim],
     },
     HistoryTheme {

@@ -1,0 +1,235 @@
+//! The addresses that the clients of each listener use. Name servers and brokers tell them to
+//! everybody who asks through a port of that listener, and the brokers' own addresses to all others.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::Service;
+use protocol::constants::external_address_key;
+
+use crate::api::{ListenerSpec, ListenerType};
+use crate::build::{BROKER_GRPC_PORT, BROKER_PORT, ClusterComponent, NAME_SERVER_PORT};
+use crate::names;
+use crate::plan::{ListenerAddresses, ObservedCluster, ObservedPod, desired_pods};
+use crate::ports::{host_port, numbered_ports};
+use crate::validate::ValidatedClusterSpec;
+
+/// Finds the addresses of each listener in what Kubernetes reports of Services and pods.
+pub fn addresses(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    services: &[Service],
+) -> BTreeMap<String, ListenerAddresses> {
+    let services = services
+        .iter()
+        .filter_map(|s| Some((s.metadata.name.as_deref()?, s)));
+    let services = BTreeMap::from_iter(services);
+    let of_listener = |listener: &ListenerSpec| {
+        let resolver = AddressResolver {
+            listener,
+            observed,
+            services: &services,
+        };
+        (listener.name.clone(), resolver.addresses(cluster))
+    };
+    cluster.listeners.iter().map(of_listener).collect()
+}
+
+struct AddressResolver<'a> {
+    listener: &'a ListenerSpec,
+    observed: &'a ObservedCluster,
+    services: &'a BTreeMap<&'a str, &'a Service>,
+}
+
+impl AddressResolver<'_> {
+    /// The host at which `port` leads to the same pods as the inner Service `name`; `None` until
+    /// Kubernetes has provided that way. `pod` is one of these pods.
+    fn host(
+        &self,
+        name: &str,
+        is_name_server: bool,
+        pod: Option<&str>,
+        port: i32,
+    ) -> Option<String> {
+        let listener = self.listener;
+        let given = listener.host_of(name, is_name_server);
+        let node = || self.observed.pod(pod?)?.node_ip.clone();
+        let service = (self.services).get(names::listener_service(name, &listener.name).as_str());
+        match listener.r#type {
+            ListenerType::HostPort => given.or_else(node),
+            // A port that Kubernetes has refused leads to somebody else's Service.
+            ListenerType::NodePort => {
+                let mut ports = service?.spec.as_ref()?.ports.iter().flatten();
+                ports.find(|own| own.node_port == Some(port))?;
+                given.or_else(node)
+            }
+            ListenerType::LoadBalancer => {
+                let balancer = service?.status.as_ref()?.load_balancer.as_ref()?;
+                let first = balancer.ingress.as_ref()?.first()?;
+                given.or_else(|| first.ip.clone().or_else(|| first.hostname.clone()))
+            }
+            ListenerType::ClusterIP => given.or(service?.spec.as_ref()?.cluster_ip.clone()),
+        }
+    }
+
+    fn addresses(&self, cluster: &ValidatedClusterSpec) -> ListenerAddresses {
+        let listener = self.listener;
+        let mut found = ListenerAddresses::default();
+        let mut servers = Vec::new();
+        for wanted in desired_pods(cluster) {
+            let pod = &wanted.pod;
+            let is_broker = wanted.component == ClusterComponent::Broker;
+            let (name, port, grpc) = match listener.first_port {
+                first if !is_broker => (&wanted.stateful_set, first.unwrap_or(NAME_SERVER_PORT), 0),
+                None => (pod, BROKER_PORT, BROKER_GRPC_PORT),
+                Some(_) => match numbered_ports(listener, wanted.group, wanted.ordinal) {
+                    Some(ports) => (pod, ports.main, ports.grpc),
+                    // It is being removed.
+                    None => continue,
+                },
+            };
+            let Some(host) = self.host(name, !is_broker, Some(pod), port) else {
+                let missing =
+                    || format!("{pod} has no address of the listener {} yet", listener.name);
+                found.missing.get_or_insert_with(missing);
+                continue;
+            };
+            let address = host_port(&host, port);
+            if is_broker {
+                found.brokers.insert(pod.clone(), address);
+                found.grpc.insert(pod.clone(), host_port(&host, grpc));
+            } else if !servers.contains(&address) {
+                servers.push(address);
+            }
+        }
+        found.grpc_bootstrap = listener.grpc_bootstrap_port.and_then(|port| {
+            let host = self.host(&names::grpc_bootstrap(&cluster.name), false, None, port)?;
+            Some(host_port(&host, port))
+        });
+        found.name_servers = Some(servers.join(";")).filter(|list| !list.is_empty());
+        found
+    }
+}
+
+/// The table that name servers need: for each listener, the address with which a broker registers,
+/// and the one for clients. Brokers read there where the gRPC ports are.
+pub fn address_mapping(observed: &ObservedCluster) -> BTreeMap<String, String> {
+    let mut table = BTreeMap::new();
+    for (listener, found) in &observed.listeners {
+        let main = found.brokers.iter().map(|found| (BROKER_PORT, found));
+        let grpc = found.grpc.iter().map(|found| (BROKER_GRPC_PORT, found));
+        table.extend(main.chain(grpc).filter_map(|(port, (pod, external))| {
+            let own = host_port(observed.broker_ips.get(pod)?, port);
+            Some((external_address_key(listener, &own), external.clone()))
+        }));
+    }
+    table
+}
+
+/// The name servers that can be told: pod and IP.
+pub fn name_servers<'a>(
+    cluster: &ValidatedClusterSpec,
+    observed: &'a ObservedCluster,
+) -> Vec<(&'a ObservedPod, &'a str)> {
+    desired_pods(cluster)
+        .into_iter()
+        .filter(|wanted| wanted.component == ClusterComponent::NameServer)
+        .filter_map(|wanted| {
+            let pod = observed.pod(&wanted.pod)?;
+            pod.server.as_ref()?;
+            Some((pod, pod.ip.as_deref()?))
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::build::build;
+    use crate::fixtures::{cluster, healthy};
+
+    fn listening(mut listener: Value) -> ValidatedClusterSpec {
+        listener["name"] = json!("public");
+        cluster(json!({"mode": "2m-2s-async", "broker": {"groups": 1}, "listeners": [listener]}))
+    }
+
+    fn found(listener: Value) -> ListenerAddresses {
+        let cluster = listening(listener);
+        let mut observed = healthy(&cluster);
+        for pod in &mut observed.pods {
+            pod.node_ip = Some(format!("192.0.2.{}", names::ordinal_of(&pod.name).unwrap()));
+        }
+        let mut services = build(&cluster).services;
+        for service in &mut services {
+            let status = json!({"loadBalancer": {"ingress": [{"ip": "203.0.113.1"}]}});
+            service.status = serde_json::from_value(status).unwrap();
+            service.spec.as_mut().unwrap().cluster_ip = Some("10.96.1.1".to_owned());
+        }
+        addresses(&cluster, &observed, &services)
+            .remove("public")
+            .unwrap()
+    }
+
+    #[test]
+    fn each_type_and_host_has_its_addresses() {
+        let own = json!([{"pod": "demo-broker-0-1", "host": "b.example.org"}]);
+        // The name servers, the second broker, and the entry for gRPC.
+        for (listener, expected) in [
+            (
+                json!({"type": "NodePort", "firstPort": 30000}),
+                "192.0.2.1:30000;192.0.2.0:30000 192.0.2.1:30006 192.0.2.0:30002;192.0.2.1:30005",
+            ),
+            (
+                json!({"type": "NodePort", "firstPort": 30000, "host": "mq"}),
+                "mq:30000 mq:30006 mq:30002",
+            ),
+            (
+                json!({"type": "NodePort", "firstPort": 30001, "host": "mq", "grpcBootstrapPort": 30000, "brokers": own}),
+                "mq:30001 b.example.org:30007 mq:30000",
+            ),
+            (
+                json!({"type": "ClusterIP", "firstPort": 9000, "host": "mq"}),
+                "mq:9000 mq:9006 mq:9002",
+            ),
+            (
+                json!({"type": "ClusterIP", "grpcBootstrapPort": 443}),
+                "10.96.1.1:9876 10.96.1.1:10911 10.96.1.1:443",
+            ),
+            (
+                json!({"type": "LoadBalancer", "host": "mq", "grpcBootstrapPort": 443}),
+                "mq:9876 203.0.113.1:10911 203.0.113.1:443",
+            ),
+            (
+                json!({"type": "LoadBalancer", "host": "{name}.mq", "grpcBootstrapPort": 443}),
+                "demo-namesrv.mq:9876 demo-broker-0-1.mq:10911 demo-grpc.mq:443",
+            ),
+            (
+                json!({"type": "HostPort", "brokers": own}),
+                "192.0.2.1:9876;192.0.2.0:9876 b.example.org:10911 192.0.2.0:8081",
+            ),
+        ] {
+            let found = found(listener.clone());
+            let (broker, grpc) = (&found.brokers["demo-broker-0-1"], found.grpc_endpoints());
+            let all = [
+                found.name_servers.clone().unwrap(),
+                broker.clone(),
+                grpc.unwrap(),
+            ];
+            assert_eq!(
+                (&*all.join(" "), found.missing),
+                (expected, None),
+                "{listener}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_load_balancer_without_an_address_is_waited_for() {
+        let cluster = listening(json!({"type": "LoadBalancer", "host": "{name}.mq"}));
+        let found = addresses(&cluster, &healthy(&cluster), &build(&cluster).services);
+        assert!(found["public"].brokers.is_empty());
+        let missing = found["public"].missing.as_ref().unwrap();
+        assert!(missing.ends_with("has no address of the listener public yet"));
+    }
+}
