@@ -302,7 +302,10 @@ fn a_cluster_lives_through_crashes_changes_and_restarts() {
     assert!(f.ok(&["status"]).contains("demo: stopped"));
     let fewer = f.file("{mode: multi-master, broker: {groups: 2}}");
     let why = f.fails(1, &["up", "-f", fewer.to_str().unwrap()]);
-    assert!(why.contains("start it with `groups: 3`"), "{why}");
+    assert!(
+        why.contains("broker-2 is there, and this file does not have it"),
+        "{why}"
+    );
     f.up_from_stdin(
         &f.file("{mode: multi-master, nameServer: {replicas: 1}, broker: {groups: 3}}"),
     );

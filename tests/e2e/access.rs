@@ -1,6 +1,6 @@
 //! Scenarios of addresses and volumes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use admin::AdminClient;
 use anyhow::{Context as _, Result, ensure};
@@ -8,90 +8,95 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::ResourceExt as _;
 use operator_core::api::RocketCluster;
 use protocol::body::TopicConfig;
+use remoting::tls::{TlsContext, TlsSettings};
 use remoting::{ClientConfig, RemotingClient};
 use serde_json::json;
 
 use crate::clients::JAVA;
-use crate::kubernetes::{REQUEST_TIMEOUT, TestNamespace, pod_incarnations, wait_until};
+use crate::kubernetes::{
+    REQUEST_TIMEOUT, TestNamespace, expect_error_contains, pod_incarnations, wait_until,
+};
 use crate::scenarios::{NAMESRV, RATE, cluster};
 
 /// Messages of each client that speaks gRPC.
 const MESSAGES: u32 = 200;
 
-/// One client uses only addresses of the nodes, another one only those inside, at the same time.
-/// The VIP channel port answers under both.
+/// One listener is on the nodes and wants TLS. Another one is inside, and serves plain clients, as
+/// the cluster's own Services do. Each gives routes with its own addresses, over both protocols.
 pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "multi-master", json!({}));
-    demo["spec"]["access"] = json!({"type": "NodePort", "firstPort": 30100});
+    demo["spec"]["security"] = json!({"tls": {"mode": "Permissive"}});
+    demo["spec"]["listeners"] = json!([
+        {"name": "inside", "type": "ClusterIP"},
+        {"name": "outside", "type": "NodePort", "firstPort": 30100, "tls": {}},
+    ]);
     space.apply(&demo).await?;
     let clients = space.clients(None).await?;
-    space.wait_ready("demo").await?;
-    let status = wait_until("addresses for clients outside", async || {
-        let status = space.get::<RocketCluster>("demo").await?.status;
-        let status = status.context("no status")?;
-        let known = status
-            .brokers
+    let status = space.wait_ready("demo").await?.status;
+    let status = status.context("no status")?;
+    let entries = |name: &str| {
+        let listener = status
+            .listeners
             .iter()
-            .filter(|b| b.external_address.is_some());
-        ensure!(known.count() == 2, "{:?}", status.brokers);
-        let (servers, grpc) = (status.name_servers.as_ref(), status.grpc.as_ref());
-        ensure!(
-            servers.is_some_and(|s| s.external_address.is_some()),
-            "{servers:?}"
-        );
-        ensure!(
-            grpc.is_some_and(|g| g.external_address.is_some()),
-            "{grpc:?}"
-        );
-        Ok(status)
-    })
-    .await?;
-    let servers = status
-        .name_servers
-        .and_then(|servers| servers.external_address);
-    let servers = servers.context("no address of the name servers")?;
+            .find(|own| own.name == name)?
+            .clone();
+        // The client for Go takes one address.
+        let grpc = listener.grpc?.split(';').next()?.to_owned();
+        Some((listener.name_servers?, grpc))
+    };
+    let both = entries("outside").zip(entries("inside"));
+    let (outside, inside) = both.with_context(|| format!("{:?}", status.listeners))?;
 
-    let outside = clients
-        .start_traffic(JAVA[0], &servers, "outside", RATE)
-        .await?;
-    let inside = clients
-        .start_traffic(JAVA[1], NAMESRV, "inside", RATE)
-        .await?;
+    let with_tls = clients.with(&["-Dtls.enable=true".to_owned()]);
+    let flows = [
+        with_tls
+            .start_traffic(JAVA[0], &outside.0, "outside", RATE)
+            .await?,
+        clients
+            .start_traffic(JAVA[1], &inside.0, "inside", RATE)
+            .await?,
+    ];
     // This program runs outside of the cluster.
-    let client = RemotingClient::new(ClientConfig::default());
-    let admin = AdminClient::new(client, servers).with_timeout(REQUEST_TIMEOUT);
-    let known = wait_until("a route with both brokers", async || {
+    let connect = |tls| {
+        let client = RemotingClient::new(ClientConfig {
+            tls,
+            ..ClientConfig::default()
+        });
+        AdminClient::new(client, outside.0.clone()).with_timeout(REQUEST_TIMEOUT)
+    };
+    let settings = TlsSettings {
+        connects_with_tls: true,
+        ..TlsSettings::default()
+    };
+    let (admin, plain) = (
+        connect(Some(TlsContext::for_client(settings)?)),
+        connect(None),
+    );
+    let brokers = status.brokers.iter();
+    let expected = Vec::from_iter(brokers.filter_map(|row| row.listener_addresses.get("outside")));
+    wait_until("a route with both brokers", async || {
         let route = admin.topic_route("inside").await?.context("no route")?;
-        let known: Vec<String> = route
+        let known = route
             .broker_datas
             .iter()
-            .flat_map(|b| b.broker_addrs.values().cloned())
-            .collect();
-        ensure!(known.len() == 2, "{known:?}");
-        Ok(known)
+            .flat_map(|b| b.broker_addrs.values());
+        let known = BTreeSet::from_iter(known);
+        ensure!(
+            known.len() == 2 && expected.iter().all(|own| known.contains(own)),
+            "{known:?}"
+        );
+        Ok(())
     })
     .await?;
-    for address in &known {
-        admin.broker_runtime_info(address).await?;
+    let mut refusals = vec![plain.topic_route("inside").await.map(drop)];
+    for address in expected {
         let (host, port) = address.rsplit_once(':').context("no port")?;
         let fast = format!("{host}:{}", port.parse::<u16>()? - 2);
-        admin.broker_runtime_info(&fast).await?;
-    }
-    outside.end().await?;
-    inside.end().await?;
-
-    // The same with gRPC, whose clients connect to the addresses that a broker tells them.
-    let grpc = status.grpc.context("no address for gRPC")?;
-    let entry = grpc
-        .external_address
-        .context("no address for gRPC outside")?;
-    let entry = entry.split(';').next().unwrap_or_default();
-    let addresses = status
-        .brokers
-        .iter()
-        .filter_map(|broker| broker.external_address.as_deref());
-    for address in addresses {
-        for topic in ["grpc-outside", "grpc-inside"] {
+        for address in [address, &fast] {
+            admin.broker_runtime_info(address).await?;
+            refusals.push(plain.broker_runtime_info(address).await.map(drop));
+        }
+        for topic in ["grpc-outside", "grpc-inside", "grpc-own"] {
             let topic = TopicConfig {
                 topic_name: topic.to_owned(),
                 ..TopicConfig::default()
@@ -99,11 +104,29 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> 
             admin.create_topic(address, &topic).await?;
         }
     }
-    let outside = clients.exchange_grpc_outside(entry, "grpc-outside", MESSAGES);
-    let inside = clients.exchange_grpc(&grpc.address, "grpc-inside", MESSAGES);
-    let (outside, inside) = tokio::join!(outside, inside);
-    ensure!(outside?.acked == u64::from(MESSAGES) && inside?.acked == u64::from(MESSAGES));
-    Ok(())
+    for refusal in refusals {
+        let error = refusal.err().context("a plain client was served")?;
+        expect_error_contains(&error.into(), "only connections with TLS")?;
+    }
+    clients.expect_rejected(&outside.0, "outside").await?;
+    clients.produce(NAMESRV, "own", 1).await?;
+    for flow in flows {
+        flow.end().await?;
+    }
+
+    // The same with gRPC, whose clients connect to the addresses that a broker tells them.
+    let (from_outside, from_inside, refused) = tokio::join!(
+        clients.exchange_grpc_outside(&outside.1, "grpc-outside", MESSAGES),
+        clients.exchange_plain_grpc(&inside.1, "grpc-inside", MESSAGES),
+        clients.exchange_plain_grpc(&outside.1, "grpc-outside", 1),
+    );
+    ensure!([from_outside?.acked, from_inside?.acked] == [u64::from(MESSAGES); 2]);
+    ensure!(refused.is_err(), "a plain gRPC client was served");
+    let own = status.grpc.context("no address for gRPC")?.address;
+    clients
+        .exchange_grpc(&own, "grpc-own", MESSAGES)
+        .await
+        .map(drop)
 }
 
 /// Volumes grow under load. No pod restarts and no volume is replaced, although volumes are deleted
@@ -162,6 +185,6 @@ pub(crate) async fn volumes_grow_under_load(space: TestNamespace) -> Result<()> 
     flow.end().await?;
     match space.patch("demo", &size("1Gi")).await {
         Ok(_) => anyhow::bail!("a smaller volume was accepted"),
-        Err(e) => crate::kubernetes::expect_error_contains(&e, "a volume cannot shrink"),
+        Err(e) => expect_error_contains(&e, "a volume cannot shrink"),
     }
 }

@@ -221,6 +221,18 @@ impl ClientPod {
         .await
     }
 
+    /// The same as [`Self::exchange_grpc`] without TLS.
+    pub(crate) async fn exchange_plain_grpc(
+        &self,
+        endpoint: &str,
+        topic: &str,
+        count: u32,
+    ) -> Result<TrafficReport> {
+        let arguments = ["/grpc-client", endpoint, topic, &count.to_string(), "plain"];
+        self.report("Go with plain gRPC", &mut self.exec(&arguments))
+            .await
+    }
+
     /// Sends and receives messages with the 5.x client for Go, which speaks gRPC.
     pub(crate) async fn exchange_grpc(
         &self,

@@ -17,6 +17,7 @@ mod failover;
 mod kubernetes;
 mod maintenance;
 mod migration;
+mod pools;
 mod replicated;
 mod resilience;
 mod scaling;

@@ -40,6 +40,7 @@ use crate::maintenance::{
     the_chart_is_upgraded_scaled_and_removed,
 };
 use crate::migration::a_cluster_takes_over_from_apache_masters;
+use crate::pools::{a_cluster_moves_to_another_storage_class, a_pool_is_drained_and_removed};
 use crate::replicated::{
     POWER_GAP, a_copy_is_made_anew_on_request, a_lost_master_is_read_from_its_slave,
     an_elected_group_changes_its_members, an_elected_group_outlives_its_leaders_machine,
@@ -95,6 +96,8 @@ scenarios! {
     chart_installs_the_operator;
     modes_change_in_place_while_messages_flow;
     an_elected_group_changes_its_members;
+    a_cluster_moves_to_another_storage_class;
+    a_pool_is_drained_and_removed;
     masters_with_sync_slaves_serve_and_roll;
     masters_with_async_slaves_serve_and_roll;
     an_elected_group_serves_and_rolls;
@@ -297,6 +300,21 @@ async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
             "good",
             json!({"broker": {"namePrefix": "other"}}),
             "spec.broker.namePrefix cannot be changed",
+        ),
+        (
+            "good",
+            json!({"broker": {"groups": 1, "pools": [{"name": "a", "groups": 1}]}}),
+            "leave groups out of exactly one pool",
+        ),
+        (
+            "elects",
+            json!({"broker": {"groups": 3, "pools": [{"name": "a"}, {"name": "b", "firstGroup": 2, "groups": 1}]}}),
+            "two pools would have the same broker group",
+        ),
+        (
+            "good",
+            json!({"listeners": [{"name": "a", "type": "LoadBalancer", "tls": {}}]}),
+            "tls of a listener needs spec.security.tls",
         ),
         (
             "good",

@@ -175,6 +175,14 @@ pub fn listener_service(service: &str, listener: &str) -> String {
     format!("{service}-{listener}")
 }
 
+/// `brokerName` of a group, from `spec.broker.names` and `spec.broker.namePrefix`.
+pub(crate) fn group_name(listed: &[String], prefix: &str, group: i32) -> String {
+    let listed = usize::try_from(group).ok().and_then(|at| listed.get(at));
+    listed
+        .cloned()
+        .unwrap_or_else(|| broker_name(prefix, group))
+}
+
 /// `brokerName` of a group that is not in `spec.broker.names`. Use `ValidatedBrokerSpec::name`.
 pub fn broker_name(prefix: &str, group: i32) -> String {
     format!("{prefix}-{group}")

@@ -19,6 +19,7 @@ pub mod lending;
 pub mod migration;
 mod observed;
 pub(crate) mod parallel_restart;
+mod pools;
 mod rebuild;
 mod refusal;
 mod resize;
@@ -32,7 +33,7 @@ mod terminating_claims;
 mod update;
 mod waiting;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use dynamic_config::recorded_keys;
 pub use failover::recorded_controllers;
@@ -178,8 +179,8 @@ impl std::fmt::Display for PlannedMembershipChange {
     }
 }
 
-/// A StatefulSet whose volumes should be larger. Its claim templates cannot be changed, so it is
-/// made again when all volumes have grown; its pods keep running.
+/// A StatefulSet whose volumes should be larger, or of another class. Its claim templates cannot be
+/// changed, so it is made again when all volumes have grown; its pods keep running.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VolumeExpansion {
     pub stateful_set: String,
@@ -188,6 +189,10 @@ pub struct VolumeExpansion {
     pub to: String,
     /// The new claim templates.
     pub claims: Vec<PersistentVolumeClaim>,
+    /// They have another storage class.
+    pub changes_class: bool,
+    /// The pods whose volumes need not grow, because they are replaced.
+    pub replaced: BTreeSet<String>,
 }
 
 /// Keys to set in one running broker.
@@ -245,7 +250,7 @@ pub fn desired_pods(cluster: &ValidatedClusterSpec) -> Vec<DesiredPod> {
             ordinal,
         })
         .collect();
-    for group in 0..cluster.broker.groups {
+    for group in cluster.broker.group_numbers() {
         pods.extend(
             (0..cluster.broker.replicas(group))
                 .rev()
@@ -265,6 +270,7 @@ pub fn desired_pods(cluster: &ValidatedClusterSpec) -> Vec<DesiredPod> {
 pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> ReconcilePlan {
     let mut cluster = cluster.clone();
     let postponed = terminating_claims::postpone_stops(&mut cluster, observed);
+    let pools = pools::recall(&mut cluster, observed);
     let mut guard = rollback::RolloutGuard::recall(&mut cluster, observed);
     security::apply_effective_security(&mut cluster, observed);
     let mut refusals: Vec<RejectedSpecChange> = reject_dledger_switch(&cluster, observed)
@@ -273,9 +279,9 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     refusals.extend(migration::recall(&mut cluster, observed));
     let held = !refusals.is_empty();
     refusals.extend(failover::recall(&mut cluster, observed));
+    refusals.extend(pools.refusal);
     let acts = !cluster.paused && !held;
     let may_scale = acts && !cluster.hibernated;
-    let wanted_groups = cluster.broker.groups;
     let scaling = scaling::scale(&mut cluster, observed, may_scale);
     let migration = migration::advance(&mut cluster, observed, may_scale, &mut refusals);
     let staged = if held {
@@ -310,9 +316,9 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     objects.pod_disruption_budgets = disruption_budget::build(&cluster, |name| {
         (observed.pod(name)).is_some_and(|pod| pod.ignored && !pod.ready)
     });
-    scaling::lost::record(&cluster, observed, wanted_groups, &mut objects);
+    scaling::lost::record(&cluster, observed, &mut objects);
     let claim_updates = retention::apply(&cluster, observed, scaling.released, &mut objects);
-    let grow = keep_claims(&mut objects, observed, &mut refusals);
+    let grow = keep_claims(&cluster, &mut objects, observed, &mut refusals);
     refusals.extend(
         observed
             .unusable_tls_secret
@@ -364,6 +370,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         (WaitReason::ImageCheck, images.waiting),
         (WaitReason::SendCheck, send_check::waiting(&cluster)),
         (WaitReason::Failover, rollout.waiting),
+        (WaitReason::StorageClass, pools.waiting),
         (WaitReason::ScaleOut, scaling.waiting.clone()),
         (WaitReason::Fence, unfenced),
         (WaitReason::Secret, observed.unusable_tls_secret.clone()),
@@ -374,6 +381,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
             .or(restart(Vec::from_iter(promotion)))
             .or(change(staged.step.or(rollout.step)))
             .or(rebuilds.next.map(DisruptivePlanStep::Rebuild))
+            .or_else(|| pools::replacement(&cluster, observed, &restarts))
             .or_else(|| change(failover::switchover_before(&cluster, observed, &restarts)))
             .or(restart(restarts))
             .or_else(|| change(failover::forget_unused(&cluster, observed)))
@@ -410,7 +418,8 @@ fn assert_safe_stops(plan: &ReconcilePlan, observed: &ObservedCluster) {
     for pod in stops.iter().filter_map(|stop| observed.pod(&stop.pod)) {
         let name = &pod.name;
         let place = names::group_of(name).zip(names::ordinal_of(name));
-        let Some((group, ordinal)) = place.filter(|_| !(rebuilds && pod.is_stranded())) else {
+        let has_no_volume = pod.is_stranded() || observed.has_unbound_claim(name);
+        let Some((group, ordinal)) = place.filter(|_| !(rebuilds && has_no_volume)) else {
             continue;
         };
         let group = ObservedBrokerGroup::observe(&plan.cluster, observed, group);
@@ -460,8 +469,9 @@ fn reject_dledger_switch(
 }
 
 /// Keeps the volume claims of existing StatefulSets, because they cannot be changed. If the spec
-/// asks for larger volumes, the result says so.
+/// asks for larger volumes, or a pool for another class, the result says so.
 fn keep_claims(
+    cluster: &ValidatedClusterSpec,
     objects: &mut DesiredKubeObjects,
     observed: &ObservedCluster,
     refusals: &mut Vec<RejectedSpecChange>,
@@ -471,7 +481,10 @@ fn keep_claims(
         let Some(name) = set.metadata.name.clone() else {
             continue;
         };
-        let smallest = smallest_claim(observed, &name);
+        let replaced = &cluster.broker.replaced_volumes;
+        let staying = (observed.claims_of(&name)).filter(|(pod, _)| !replaced.contains(*pod));
+        let smallest = (staying.map(|(_, claim)| &claim.size)).min_by_key(|size| size_bytes(size));
+        let is_broker = name != names::name_server(&cluster.name);
         let Some(live) = observed.stateful_set(&name) else {
             // Volumes that were kept grow like any others, and the status has their real size.
             let claims = set
@@ -496,13 +509,16 @@ fn keep_claims(
         if let (Some(to), Some(from)) = (claim_size(&asked), claim_size(&there)) {
             let (bytes, now) = (size_bytes(&to), size_bytes(&from));
             let least = smaller(Some(from.clone()), smallest).unwrap_or_default();
-            if bytes >= now && bytes > size_bytes(&least) {
+            let changes_class = is_broker && claim_class(&asked) != claim_class(&there);
+            if changes_class || bytes >= now && bytes > size_bytes(&least) {
                 grow.push(VolumeExpansion {
                     uid: live.metadata.uid.clone().unwrap_or_default(),
                     stateful_set: name,
                     from: least,
                     to,
                     claims: asked,
+                    changes_class,
+                    replaced: replaced.clone(),
                 });
             } else if bytes < now {
                 refusals.push(RejectedSpecChange {
@@ -520,11 +536,6 @@ fn keep_claims(
     grow
 }
 
-/// The size of the smallest existing claim of a StatefulSet.
-fn smallest_claim<'a>(observed: &'a ObservedCluster, set: &str) -> Option<&'a String> {
-    (observed.claims_of(set).map(|(_, claim)| &claim.size)).min_by_key(|size| size_bytes(size))
-}
-
 fn smaller(size: Option<String>, other: Option<&String>) -> Option<String> {
     let both = size.into_iter().chain(other.cloned());
     both.min_by_key(|size| size_bytes(size))
@@ -536,28 +547,25 @@ fn claim_size(claims: &[PersistentVolumeClaim]) -> Option<String> {
     requested_size(claims.iter().find(named)?)
 }
 
+/// The storage class in the claim templates of a StatefulSet.
+fn claim_class(claims: &[PersistentVolumeClaim]) -> Option<&String> {
+    claims.first()?.spec.as_ref()?.storage_class_name.as_ref()
+}
+
 /// The size that a claim asks for.
 pub fn requested_size(claim: &PersistentVolumeClaim) -> Option<String> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
     Some(requests.get("storage")?.0.clone())
 }
 
-/// The size of the largest volume of these pods.
+/// The size of the largest volume of these StatefulSets.
 pub(crate) fn volume_size(
     observed: &ObservedCluster,
-    component: ClusterComponent,
+    stateful_sets: impl IntoIterator<Item = String>,
 ) -> Option<String> {
-    observed
-        .stateful_sets
-        .iter()
-        .filter(|set| {
-            let labels = set.metadata.labels.as_ref();
-            labels
-                .and_then(|all| all.get(LABEL_COMPONENT))
-                .map(String::as_str)
-                == Some(component.as_str())
-        })
-        .filter_map(|set| claim_size(set.spec.as_ref()?.volume_claim_templates.as_ref()?))
+    (stateful_sets.into_iter())
+        .filter_map(|name| observed.stateful_set(&name)?.spec.as_ref())
+        .filter_map(|spec| claim_size(spec.volume_claim_templates.as_ref()?))
         .max_by_key(|size| size_bytes(size))
 }
 

@@ -5,7 +5,7 @@
 //! template. The ConfigMap with the same name has a copy, which counts while the StatefulSet has
 //! none. ConfigMaps are applied first, so the copy is never the older one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use config::properties::config_hash;
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -15,7 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::PodOverrides;
 use crate::names::{BACKUP, RESTORE};
-use crate::validate::{BrokerGroupCloseReason, FailoverStage, MigrationStage};
+use crate::validate::{
+    BrokerGroupCloseReason, BrokerPool, FailoverStage, MigrationStage, PoolPodSettings,
+};
 
 /// The annotation with a [`StatefulSetRecord`].
 pub const ANNOTATION_RECORD: &str = "rocketcluster.io/record";
@@ -33,6 +35,9 @@ pub struct StatefulSetRecord {
     /// While an update of the operator waits: the fingerprint of what the pods would get.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pending_update: Option<String>,
+    /// The pool that a broker group has now. It keeps it when the spec has the group no more.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) pool: Option<BrokerPool>,
     /// Why the broker group takes no new messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) close_reason: Option<BrokerGroupCloseReason>,
@@ -95,6 +100,9 @@ pub(crate) struct AppliedPodSettings {
     pub(crate) operator_version: String,
     /// See [`crate::spec_hash`].
     pub(crate) spec_hash: String,
+    /// The rest of what the user asks for these pods.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) pool_settings: PoolPodSettings,
     /// Without the defaults that the API server adds. A new image gets here only after its check.
     pub(crate) template: PodTemplateSpec,
     /// Of each file, by ordinal. Keys that running brokers take do not count.
@@ -102,6 +110,11 @@ pub(crate) struct AppliedPodSettings {
 }
 
 impl AppliedPodSettings {
+    /// Whether the user asked for the same when both were made.
+    pub(crate) fn has_same_spec(&self, other: &Self) -> bool {
+        self.spec_hash == other.spec_hash && self.pool_settings == other.pool_settings
+    }
+
     /// The image of the server.
     pub(crate) fn image(&self) -> Option<&str> {
         let pod = self.template.spec.as_ref()?;
@@ -137,7 +150,7 @@ impl AppliedPodSettings {
     }
 }
 
-fn is_tool(container: &Container) -> bool {
+pub(crate) fn is_tool(container: &Container) -> bool {
     [BACKUP, RESTORE].contains(&container.name.as_str())
 }
 
@@ -208,6 +221,16 @@ pub(crate) struct RevertibleSettings {
     pub(crate) shutdown_drain_ms: Option<u32>,
     pub(crate) resources: Option<ResourceRequirements>,
     pub(crate) pod: PodOverrides,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) pools: Vec<RevertiblePool>,
     /// Fingerprints of what is never rolled back, by its name in messages.
     pub(crate) irreversible: BTreeMap<String, String>,
+}
+
+/// Broker groups with the same pool.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RevertiblePool {
+    pub(crate) name: String,
+    pub(crate) groups: BTreeSet<i32>,
+    pub(crate) settings: PoolPodSettings,
 }

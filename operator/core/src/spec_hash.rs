@@ -65,6 +65,13 @@ impl SpecHash {
             // `build::migration` adds it to the fingerprint, with the stage of the group.
             migration: _,
         } = bootstrap.clone().unwrap_or_default();
+        let pools = broker.pools.iter();
+        let pools = BTreeMap::from_iter(pools.map(|pool| {
+            (
+                format!("[{}]", pool.name),
+                json!({"resources": pool.resources, "pod": pool.pod}),
+            )
+        }));
         let broker = broker_fields(broker, restore.as_ref());
         let security = security.clone().unwrap_or_default();
         let SecuritySpec {
@@ -81,7 +88,7 @@ impl SpecHash {
         Self {
             overrides: fingerprint(&json!({
                 "image": image, "nameServer": name_server_fields(name_server),
-                "broker": broker,
+                "broker": broker, "pools": pools,
             })),
             name_server: fingerprint(&json!({
                 "clusterName": cluster_name, "image": image, "labels": labels, "listeners": listeners,
@@ -114,6 +121,8 @@ fn broker_fields(spec: &BrokerSpec, restore: Option<&RestoreSpec>) -> Value {
         resources,
         pod,
         groups: _,
+        // Each group records those of its own pool.
+        pools: _,
         scale_in: _,
         rebalance_topics: _,
         replicas_per_group: _,

@@ -48,7 +48,7 @@ use crate::ports::host_port;
 use crate::text::{MAX_LISTED_PODS, list};
 pub use crate::upgrade_queue::UPDATE_PENDING;
 use crate::upgrade_queue::{UPDATING, WAITS_FOR_TURN};
-use crate::validate::ValidatedClusterSpec;
+use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
 
 /// The cluster is as its spec says.
 pub const READY: &str = "Ready";
@@ -159,8 +159,8 @@ pub fn status(
 ) -> RocketClusterStatus {
     let cluster = &plan.cluster;
     let wanted = desired_pods(cluster);
-    let groups: Vec<ObservedBrokerGroup> = (0..cluster.broker.groups)
-        .map(|group| ObservedBrokerGroup::observe(cluster, observed, group))
+    let groups: Vec<ObservedBrokerGroup> = (cluster.broker.groups.keys())
+        .map(|group| ObservedBrokerGroup::observe(cluster, observed, *group))
         .collect();
     let unwell: Vec<(&DesiredPod, String)> = wanted
         .iter()
@@ -232,6 +232,9 @@ pub fn status(
 
     let brokers_with = |is_it: fn(&&BrokerStatus) -> bool| count(rows.iter().filter(is_it).count());
     let has_copies = groups.iter().any(|group| group.brokers.len() > 1);
+    let with_shared_size = (cluster.broker.groups.iter())
+        .filter(|(_, pool)| pool.size.is_none())
+        .map(|(group, _)| names::broker_group(&cluster.name, *group));
     let mut status = RocketClusterStatus {
         observed_generation: generation,
         applied_spec_hash: verdict.applied_spec_hash,
@@ -253,13 +256,13 @@ pub fn status(
         scale_in,
         migration: plan.migration.rows.clone(),
         overrides: overrides(cluster, observed),
-        broker_volume_size: volume_size(observed, ClusterComponent::Broker),
-        name_server_volume_size: volume_size(observed, ClusterComponent::NameServer),
+        broker_volume_size: volume_size(observed, with_shared_size),
+        name_server_volume_size: volume_size(observed, [names::name_server(&cluster.name)]),
         broker_groups: (groups.iter())
             .zip(rows.chunk_by(|a, b| a.name == b.name))
-            .map(|(group, brokers)| group_status(group, brokers))
+            .map(|(group, brokers)| group_status(cluster, group, brokers))
             .collect(),
-        groups: i32::try_from(observed.groups().count()).ok(),
+        groups: scaled_groups(cluster),
         selector: Some(format!(
             "{LABEL_CLUSTER}={},{LABEL_COMPONENT}={}",
             cluster.name,
@@ -277,6 +280,22 @@ pub fn status(
     bounds::truncate_brokers(&mut status);
     bounds::truncate_migration(&mut status.migration);
     status
+}
+
+/// The groups of the pool that `spec.broker.groups` counts, up to the last one that has opened. A
+/// spec without that field keeps them.
+fn scaled_groups(cluster: &ValidatedClusterSpec) -> Option<i32> {
+    let broker = &cluster.broker;
+    let pool = broker.pools.iter().find(|pool| pool.is_scaled)?;
+    let own =
+        (broker.groups.range(pool.first_group..)).take_while(|(_, own)| own.name == pool.name);
+    let opened =
+        own.filter(|(group, _)| broker.closed.get(group) != Some(&BrokerGroupCloseReason::New));
+    Some(
+        opened
+            .last()
+            .map_or(0, |(group, _)| group + 1 - pool.first_group),
+    )
 }
 
 fn progressing_condition(
@@ -910,10 +929,15 @@ fn groups_at_minimum_quorum(
 }
 
 /// `brokers` are the rows of this group.
-fn group_status(group: &ObservedBrokerGroup, brokers: &[BrokerStatus]) -> BrokerGroupStatus {
+fn group_status(
+    cluster: &ValidatedClusterSpec,
+    group: &ObservedBrokerGroup,
+    brokers: &[BrokerStatus],
+) -> BrokerGroupStatus {
     let master = (brokers.iter()).find(|row| row.role == Some(BrokerStatusRole::Master));
     BrokerGroupStatus {
         name: group.name.clone(),
+        pool: Some(cluster.broker.pool(group.group).name.clone()).filter(|name| !name.is_empty()),
         master: master.map(|row| row.pod.clone()),
         master_address: master
             .filter(|row| row.ready)

@@ -6,12 +6,14 @@
 mod failover;
 mod listeners;
 mod migration;
+mod pools;
 mod security;
 pub(crate) mod tenants;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Container, LocalObjectReference, ResourceRequirements};
@@ -21,14 +23,14 @@ use serde_json::Value;
 
 pub use self::failover::{FailoverSettings, FailoverStage};
 pub use self::migration::{MigrationSettings, MigrationStage};
+pub use self::pools::{BrokerPool, PoolPodSettings};
 pub use self::security::{PasswordRotation, SecuritySettings, ValidatedTlsSpec};
 use crate::api::{
     AntiAffinity, AuthProxySpec, BackupSpec, ClusterMode, ClusterUpdatesSpec, ConfigProperties,
     ConsoleIngressSpec, ConsoleSpec, DisruptionBudgetSpec, DurationRange, DurationSpec,
-    ListenerSpec, MAX_GROUPS, MAX_NAME_LENGTH, MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP,
-    MaintenanceWindow, NetworkPolicySpec, PodOverrides, PullPolicy, RenewalSpec, RestoreSpec,
-    RocketCluster, RocketClusterSpec, ScaleInSpec, SecurityEnforcementMode, StorageSpec,
-    ZoneSpread,
+    ListenerSpec, MAX_NAME_LENGTH, MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP, MaintenanceWindow,
+    NetworkPolicySpec, PodOverrides, PullPolicy, RenewalSpec, RestoreSpec, RocketCluster,
+    RocketClusterSpec, ScaleInSpec, SecurityEnforcementMode, StorageSpec, ZoneSpread,
 };
 use crate::keys;
 use crate::names::{self, BACKUP, RESTORE, TLS_VOLUMES};
@@ -114,6 +116,8 @@ pub struct RolloutFindings {
     pub send_failures: BTreeMap<i32, SendCheckFailure>,
     /// The uids of pods that failed with settings that are rolled back.
     pub failed_pods: BTreeSet<String>,
+    /// Pods have the last good settings instead of those of the spec.
+    pub is_rolled_back: bool,
 }
 
 /// A message did not get through a broker group.
@@ -145,7 +149,15 @@ pub struct ValidatedNameServerSpec {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ValidatedBrokerSpec {
-    pub groups: i32,
+    /// The groups by their numbers, each with its pool. [`crate::plan`] adds those that still exist.
+    pub groups: BTreeMap<i32, Arc<BrokerPool>>,
+    /// The numbers of the groups that the spec has.
+    pub desired_groups: BTreeSet<i32>,
+    /// The pools of the spec, also those without groups.
+    pub pools: Vec<Arc<BrokerPool>>,
+    /// Pods whose volumes do not have the storage class of their pool, and are replaced. Only
+    /// [`crate::plan`] sets this.
+    pub replaced_volumes: BTreeSet<String>,
     /// The requested number of brokers in a group. [`Self::replicas`] is the current one.
     pub replicas_per_group: i32,
     /// Groups whose size is still on the way to the requested one. Only [`crate::plan`] sets this.
@@ -251,7 +263,7 @@ impl fmt::Display for InvalidSpec {
 impl std::error::Error for InvalidSpec {}
 
 /// The dledger member that leads if possible.
-const PREFERRED_LEADER: &str = "preferredLeaderId";
+pub(crate) const PREFERRED_LEADER: &str = "preferredLeaderId";
 /// `shutdownDrainMs` if the spec does not set it.
 const DEFAULT_SHUTDOWN_DRAIN_MS: u32 = 2_000;
 /// The largest `shutdownDrainMs` that the broker accepts.
@@ -346,9 +358,10 @@ pub fn validate(
     };
     failover::check(spec, name_servers, &mut problems);
     problems.range("spec.nameServer.replicas", name_servers, MAX_NAME_SERVERS);
-    let groups = check_groups(cluster, &mut problems);
+    let (pools, groups) = pools::check(cluster, &mut problems);
+    let desired_groups = BTreeSet::from_iter(groups.keys().copied());
     let replicas = check_replicas(spec, &mut problems);
-    migration::check(spec, groups, &mut problems);
+    migration::check(spec, &desired_groups, &mut problems);
     check_rocketmq_name(
         "spec.broker.namePrefix",
         &spec.broker.name_prefix,
@@ -376,7 +389,8 @@ pub fn validate(
     let shutdown_drain_ms = take_shutdown_drain_ms(&mut broker_config, &mut problems);
     check_workloads(spec, &mut problems);
     check_windows(&spec.updates, &mut problems);
-    let listeners = listeners::check(&name, spec, groups - 1, replicas, &mut problems);
+    let last_group = desired_groups.last().copied().unwrap_or(0);
+    let listeners = listeners::check(&name, spec, last_group, replicas, &mut problems);
     check_egress(spec, &mut problems);
     for (index, conflict) in tenants::conflicts(cluster) {
         problems.add(format!("spec.tenants[{index}]"), conflict);
@@ -384,7 +398,7 @@ pub fn validate(
     for key in spec.labels.keys().filter(|key| is_reserved(key)) {
         problems.add("spec.labels", format!("{key} belongs to the operator"));
     }
-    check_fenced(&name, spec, groups, replicas, &mut problems);
+    check_fenced(&name, spec, &desired_groups, replicas, &mut problems);
     let security = SecuritySettings::from_spec(&name, spec.security.as_ref());
     check_security(&name, spec, &security, &mut problems);
 
@@ -425,6 +439,9 @@ pub fn validate(
         },
         broker: ValidatedBrokerSpec {
             groups,
+            desired_groups,
+            pools,
+            replaced_volumes: BTreeSet::new(),
             replicas_per_group: replicas,
             staged: BTreeMap::new(),
             closed: BTreeMap::new(),
@@ -480,26 +497,6 @@ pub fn validate(
     })
 }
 
-/// Returns the number of broker groups.
-fn check_groups(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> i32 {
-    let (spec, mode) = (&cluster.spec, cluster.spec.mode);
-    // A number that was left out is no wish to remove groups.
-    let there = match mode {
-        ClusterMode::SingleMaster => None,
-        _ => cluster.status.as_ref().and_then(|status| status.groups),
-    };
-    let default = mode.default_groups().max(there.unwrap_or(0));
-    let groups = spec.broker.groups.unwrap_or(default);
-    problems.range("spec.broker.groups", groups, MAX_GROUPS);
-    if mode == ClusterMode::SingleMaster && groups != 1 {
-        problems.add(
-            "spec.broker.groups",
-            "single-master has one broker group; use mode multi-master for more",
-        );
-    }
-    groups
-}
-
 /// Returns the number of brokers in a group.
 fn check_replicas(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) -> i32 {
     let mode = spec.mode;
@@ -553,12 +550,12 @@ fn take_shutdown_drain_ms(
 
 /// Checks the volumes, pods and containers of all components.
 fn check_workloads(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
-    check_storage(
+    check_size(
         "spec.nameServer.storage",
-        &spec.name_server.storage,
+        &spec.name_server.storage.size,
         problems,
     );
-    check_storage("spec.broker.storage", &spec.broker.storage, problems);
+    check_size("spec.broker.storage", &spec.broker.storage.size, problems);
     for (component, budget) in [
         ("nameServer", spec.name_server.disruption_budget),
         ("broker", spec.broker.disruption_budget),
@@ -601,7 +598,7 @@ fn check_egress(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
 fn check_fenced(
     name: &str,
     spec: &RocketClusterSpec,
-    groups: i32,
+    groups: &BTreeSet<i32>,
     replicas: i32,
     problems: &mut SpecFieldErrors,
 ) {
@@ -611,9 +608,10 @@ fn check_fenced(
             .strip_prefix(&prefix)
             .and_then(|rest| rest.split_once('-'));
         let is_there = numbers.is_some_and(|(group, ordinal)| {
-            let below =
-                |text: &str, end: i32| text.parse().is_ok_and(|n: i32| (0..end).contains(&n));
-            below(group, groups) && below(ordinal, replicas)
+            group.parse().is_ok_and(|group| groups.contains(&group))
+                && ordinal
+                    .parse()
+                    .is_ok_and(|n: i32| (0..replicas).contains(&n))
         });
         if !is_there {
             problems.add(
@@ -836,11 +834,11 @@ pub fn size_bytes(text: &str) -> Option<u128> {
     Some(thousandths.checked_mul(factor)?.div_ceil(scale))
 }
 
-fn check_storage(path: &str, storage: &StorageSpec, problems: &mut SpecFieldErrors) {
-    match size_bytes(&storage.size) {
+fn check_size(path: &str, size: &str, problems: &mut SpecFieldErrors) {
+    match size_bytes(size) {
         None => problems.add(
             format!("{path}.size"),
-            format!("\"{}\" is not a size such as 20Gi", storage.size),
+            format!("\"{size}\" is not a size such as 20Gi"),
         ),
         Some(0) => problems.add(format!("{path}.size"), "a volume needs a size above 0"),
         Some(_) => {}

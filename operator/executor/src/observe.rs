@@ -131,7 +131,8 @@ async fn observe_sources(
         let address = host_port(pod.ip.as_ref()?, pod.port.unwrap_or(BROKER_PORT));
         cluster.broker.follows_source(group).then_some(address)
     };
-    let targets = (0..cluster.broker.groups).map(|group| SourceToInspect {
+    let groups = cluster.broker.group_numbers();
+    let targets = groups.iter().map(|&group| SourceToInspect {
         name_servers: migration.spec.name_servers.join(";"),
         cluster_name: cluster.cluster_name.clone(),
         broker_name: cluster.broker.name(group),
@@ -139,7 +140,7 @@ async fn observe_sources(
     });
     let targets = Vec::from_iter(targets);
     let reports = join_all(targets.iter().map(|target| servers.inspect_source(target))).await;
-    observed.sources = (0..).zip(reports).collect();
+    observed.sources = groups.into_iter().zip(reports).collect();
 }
 
 /// The cluster with all existing groups, brokers and members of the controller, also those that
@@ -152,11 +153,13 @@ pub fn with_existing_brokers(
     if let Some(controllers) = recorded_controllers(&cluster.name, observed) {
         all.name_server.replicas = all.name_server.replicas.max(controllers);
     }
-    let groups = observed.groups().map(|group| group + 1);
-    all.broker.groups = groups
-        .fold(all.broker.groups, i32::max)
-        .min(operator_core::api::MAX_GROUPS);
-    for group in 0..all.broker.groups {
+    for group in observed
+        .groups()
+        .filter(|group| *group < operator_core::api::MAX_GROUPS)
+    {
+        all.broker.add_group(group);
+    }
+    for group in all.broker.group_numbers() {
         let there = (0..operator_core::api::MAX_REPLICAS_PER_GROUP)
             .filter(|ordinal| {
                 let pod = names::broker_pod(&cluster.name, group, *ordinal);

@@ -195,6 +195,7 @@ fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String
         size: sizes.max_by_key(|size| size_bytes(size))?,
         needs_remount,
         volume: (claim.spec.as_ref()).and_then(|spec| spec.volume_name.clone()),
+        storage_class_name: (claim.spec.as_ref()).and_then(|spec| spec.storage_class_name.clone()),
     };
     Some((name.to_owned(), observed))
 }

@@ -166,7 +166,8 @@ pub(super) async fn expand(
         let is_own = |claim: &&PersistentVolumeClaim| {
             let name = claim.name_any();
             let number = name.strip_prefix(&prefix).map(str::parse::<u32>);
-            matches!(number, Some(Ok(_)))
+            let mut replaced = step.replaced.iter();
+            matches!(number, Some(Ok(_))) && replaced.all(|pod| name != format!("{CLAIM}-{pod}"))
         };
         let mut all_grown = true;
         for claim in all.items.iter().filter(is_own) {
@@ -310,11 +311,21 @@ async fn recreate_stateful_set(
     let params = PatchParams::apply(FIELD_MANAGER).force();
     let made = api.patch(name, &params, &Patch::Apply(&set)).await;
     made.during(|| format!("make StatefulSet {name} again"))?;
-    let note = format!("the volumes of {name} have {} now", step.to);
-    tracing::info!(namespace = cluster.namespace(), note, "volumes have grown");
+    let (reason, note) = if step.changes_class {
+        (
+            "StorageClassChanged",
+            format!("new volumes of {name} get the storage class of its pool"),
+        )
+    } else {
+        (
+            "VolumesGrown",
+            format!("the volumes of {name} have {} now", step.to),
+        )
+    };
+    tracing::info!(namespace = cluster.namespace(), note, "new claim template");
     let about = reference(cluster);
     context
-        .record_event(&about, EventType::Normal, "VolumesGrown", "Grow", &note)
+        .record_event(&about, EventType::Normal, reason, "Grow", &note)
         .await;
     Ok(())
 }

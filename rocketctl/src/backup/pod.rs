@@ -42,8 +42,8 @@ pub(crate) struct RestorePodFromBackupArgs {
     /// The broker's store
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
-    /// Restore nothing if this file exists. The file `groups` beside it has the number of broker
-    /// groups of the new cluster
+    /// Restore nothing if this file exists. The file `groups` beside it has the numbers of the
+    /// broker groups of the new cluster
     #[arg(long, value_name = "FILE")]
     unless: Option<PathBuf>,
     /// The new brokers are members of dledger groups
@@ -79,10 +79,13 @@ impl RestorePodFromBackupArgs {
 
     /// Asks the other members of a group once.
     async fn other_members(&self, namespace: &str, group: i32) -> Result<PeerReplicaDataPresence> {
-        let sizes = self.numbers(MEMBERS_KEY)?;
-        let size = sizes.get(usize::try_from(group)?);
-        let size =
-            *size.context("the operator has not said yet how many members this group has")?;
+        let mut sizes = self
+            .numbers(GROUPS_KEY)?
+            .into_iter()
+            .zip(self.numbers(MEMBERS_KEY)?);
+        let (_, size) = sizes
+            .find(|(number, _)| *number == group)
+            .context("the operator has not said yet how many members this group has")?;
         let asked = (1..size)
             .zip(0..)
             .map(async |(ordinal, index): (i32, usize)| {
@@ -215,19 +218,23 @@ async fn choose_backup(
         }
     };
     let own = find(group).await?;
-    let Some(&groups) = args.numbers(GROUPS_KEY)?.first().filter(|_| !has_begun) else {
+    let groups = args.numbers(GROUPS_KEY)?;
+    if has_begun || groups.is_empty() {
         return Ok(own);
-    };
-    for other in (0..groups).filter(|other| *other != group) {
+    }
+    for &other in groups.iter().filter(|other| **other != group) {
         find(other).await.with_context(|| {
-            format!("no group begins, because broker group {other} cannot be restored; if the old cluster got it later, set broker.groups to {other}")
+            format!("no group begins, because broker group {other} cannot be restored; if the old cluster got it later, leave it out of broker.groups or broker.pools")
         })?;
     }
-    for (surplus, members) in saved.range(groups..).rev() {
+    for (surplus, members) in saved
+        .iter()
+        .rev()
+        .filter(|(saved, _)| !groups.contains(saved))
+    {
         ensure!(
             backup_with_log(members.clone(), point).await?.is_none(),
-            "no group begins, because the backups have broker group {surplus}, and this cluster has only {groups} groups: set broker.groups to {}. If that group was removed on purpose, you can instead move {}/{}-* away",
-            surplus + 1,
+            "no group begins, because the backups have broker group {surplus}, and this cluster does not: add it with broker.groups or broker.pools. If that group was removed on purpose, you can instead move {}/{}-* away",
             args.from,
             names::broker_group(&args.cluster, *surplus)
         );
@@ -365,7 +372,7 @@ mod tests {
         let unfinished = at("saved/old-broker-1-0/objects");
         fs::create_dir_all(&unfinished).unwrap();
         fs::write(unfinished.join("x"), "").unwrap();
-        fs::write(&groups, "2").unwrap();
+        fs::write(&groups, "0,1").unwrap();
         let first = pod("old", "new-broker-0-0", false);
         let error = format!("{:#}", restore(&first).await.unwrap_err());
         assert!(
@@ -373,7 +380,7 @@ mod tests {
             "{error}"
         );
         assert!(!backup::has_store(&first.to).unwrap());
-        fs::write(&groups, "1").unwrap();
+        fs::write(&groups, "0").unwrap();
         restore(&first).await.unwrap();
         assert!(first.to.join("config/topics.json").exists());
         let slave = pod("old", "new-broker-0-1", false);

@@ -127,6 +127,10 @@ fn compare(
     for (keys, pods) in by_reasons(&effects.reconfigured) {
         add(&format!("change {keys} without a restart"), &pods);
     }
+    add(
+        "refuse another storage class, which needs an elected master, for",
+        &effects.refused_groups,
+    );
     add("move keys to other queues", &effects.key_moves);
     add(
         "remove no group until spec.broker.rebalanceTopics lets the keys move of",

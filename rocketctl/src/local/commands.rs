@@ -133,13 +133,13 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &LocalClusterUpArgs) -> Resu
         }
         return update(&directory, args, &text, &manifest, old.as_ref());
     };
-    let groups = manifest.cluster.broker.groups;
-    let had = old.map(|old| old.cluster.broker.groups);
-    if let Some(had) = had
-        && had > groups
+    let groups = &manifest.cluster.broker.desired_groups;
+    if let Some(had) = old.map(|old| old.cluster.broker)
+        && let Some(group) = had.desired_groups.difference(groups).last()
     {
         bail!(
-            "spec.broker.groups: {had} broker groups are there, and {groups} are asked for. A group goes when consumers have read its messages, so the cluster must run: start it with `groups: {had}`, and then apply this file again"
+            "spec.broker.groups: {} is there, and this file does not have it. A group goes when consumers have read its messages, so the cluster must run: start it with the groups that it had, and then apply this file again",
+            had.name(*group)
         );
     }
     // The port is free, or nothing starts.

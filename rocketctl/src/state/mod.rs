@@ -8,6 +8,7 @@
 pub(crate) mod network;
 pub(crate) mod secrets;
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::io::{self, Write as _};
@@ -175,12 +176,15 @@ impl LocalClusterDir {
         self.replace("state.json", &serde_json::to_vec_pretty(state)?)
     }
 
-    /// For each existing broker group, why it takes no messages, if so.
-    pub(crate) fn groups(&self) -> Result<Option<Vec<Option<BrokerGroupCloseReason>>>> {
+    /// For the number of each existing broker group, why it takes no messages, if so.
+    pub(crate) fn groups(&self) -> Result<Option<BTreeMap<i32, Option<BrokerGroupCloseReason>>>> {
         self.read_json("groups.json")
     }
 
-    pub(crate) fn write_groups(&self, groups: &[Option<BrokerGroupCloseReason>]) -> Result<()> {
+    pub(crate) fn write_groups(
+        &self,
+        groups: &BTreeMap<i32, Option<BrokerGroupCloseReason>>,
+    ) -> Result<()> {
         self.replace("groups.json", &serde_json::to_vec(groups)?)
     }
 

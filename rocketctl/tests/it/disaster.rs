@@ -205,6 +205,7 @@ fn restore_only_if_no_member_has_data(mut spec: Value) {
 fn a_broker_does_not_begin_empty_while_the_backups_cannot_be_listed() {
     let f = LocalClusterFixture::new();
     let (store, told) = (f.directory.path().join("store"), f.directory.path());
+    fs::write(told.join("groups"), "0").unwrap();
     fs::write(told.join("members"), "1").unwrap();
     let restore = |from: &Path| {
         let paths = [

@@ -12,6 +12,7 @@ mod metadata_status;
 mod migration;
 mod network_policy;
 mod pod;
+mod pool;
 mod quota;
 mod reference;
 mod rocket_backup;
@@ -50,6 +51,7 @@ pub use metadata_status::{MetadataResourceStatus, ServiceBindingReference, UserC
 pub use migration::{MigrationSpec, MigrationStatus, MigrationStep};
 pub use network_policy::{NetworkPolicyEgressSpec, NetworkPolicySpec};
 pub use pod::{AntiAffinity, ExtraMount, ExtraVolume, PodOverrides, ZoneSpread};
+pub use pool::{BrokerPoolSpec, MAX_POOLS, PoolPlacementSpec, PoolStorageSpec};
 pub use quota::QuotaSpec;
 pub use rocket_backup::{
     BackupPhase, BrokerGroupBackupStatus, RocketBackup, RocketBackupSpec, RocketBackupStatus,

@@ -24,6 +24,7 @@ use super::listener::{ListenerSpec, MAX_LISTENERS};
 use super::migration::MigrationSpec;
 use super::network_policy::NetworkPolicySpec;
 use super::pod::PodOverrides;
+use super::pool::{BrokerPoolSpec, MAX_POOLS};
 use super::scaling::ScaleInSpec;
 use super::security::SecuritySpec;
 use super::status::RocketClusterStatus;
@@ -303,16 +304,28 @@ pub struct NameServerSpec {
 #[x_kube(
     validation = Rule::new("self.namePrefix == oldSelf.namePrefix").field_path(".namePrefix").message("spec.broker.namePrefix cannot be changed: topics, offsets and clients know brokers by their names"),
     validation = Rule::new("has(self.names) == has(oldSelf.names) && (!has(self.names) || self.names == oldSelf.names)").message("spec.broker.names cannot be changed: topics, offsets and clients know brokers by their names"),
+    validation = Rule::new("!has(self.pools) || size(self.pools) == 0 || size(self.pools.filter(p, !has(p.groups))) == (has(self.groups) ? 1 : 0)")
+        .message("spec.broker.groups, which kubectl scale sets, is the number of groups of the one pool that has none of its own: leave groups out of exactly one pool, or out of spec.broker"),
+    validation = Rule::new("!has(self.pools) || self.pools.all(a, self.pools.all(b, a.name == b.name || a.firstGroup > b.firstGroup || (has(b.groups) && b.groups == 0) || a.firstGroup + (has(a.groups) ? a.groups : has(self.groups) ? self.groups : 0) <= b.firstGroup))")
+        .message("two pools would have the same broker group: each has the numbers from its firstGroup on"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct BrokerSpec {
     /// Number of broker groups (broker names). Default: 1 in single-master; otherwise the groups
     /// that exist, and at least 1 in dledger and 2 in the other modes. An autoscaler needs a number
-    /// here.
+    /// here. With pools, it is the number of groups of the one pool that has none of its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 999))]
     pub groups: Option<i32>,
-    /// How broker groups are removed when their number becomes smaller.
+    /// Broker groups with their own resources, storage and placement. A group that no pool has is
+    /// drained and removed. Default: one pool with all groups, numbered from 0.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(
+        length(max = MAX_POOLS),
+        extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"])
+    )]
+    pub pools: Vec<BrokerPoolSpec>,
+    /// How broker groups are removed when the spec no longer has them.
     #[serde(default)]
     pub scale_in: ScaleInSpec,
     /// Ordered topics that also use broker groups that were added later. Other ordered topics stay
@@ -343,7 +356,7 @@ pub struct BrokerSpec {
     #[serde(default = "default_name_prefix")]
     #[schemars(length(min = 1, max = 100), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
     pub name_prefix: String,
-    /// Names of the first broker groups instead of `<namePrefix>-N`, for example those of a cluster
+    /// Names of the broker groups 0, 1 and so on instead of `<namePrefix>-N`, for example those of a cluster
     /// that moves in. Cannot be changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
@@ -377,6 +390,7 @@ impl Default for BrokerSpec {
     fn default() -> Self {
         Self {
             groups: None,
+            pools: Vec::new(),
             scale_in: ScaleInSpec::default(),
             rebalance_topics: Vec::new(),
             replicas_per_group: None,
@@ -394,6 +408,28 @@ impl Default for BrokerSpec {
     }
 }
 
+impl BrokerSpec {
+    /// `brokerName` of a group.
+    pub fn group_name(&self, group: i32) -> String {
+        crate::names::group_name(&self.names, &self.name_prefix, group)
+    }
+
+    /// The pools; without any, the one that has all groups. It has no name.
+    pub(crate) fn pools_or_default(&self) -> Vec<BrokerPoolSpec> {
+        match self.pools.as_slice() {
+            [] => vec![BrokerPoolSpec::default()],
+            pools => pools.to_vec(),
+        }
+    }
+
+    /// The names of the groups that this spec asks for in so many words.
+    pub fn explicit_group_names(&self) -> Vec<String> {
+        let pools = self.pools_or_default().into_iter();
+        let numbers = pools.flat_map(|pool| pool.numbers(self.groups.unwrap_or(0)));
+        numbers.map(|group| self.group_name(group)).collect()
+    }
+}
+
 fn default_name_prefix() -> String {
     "broker".to_owned()
 }
@@ -402,7 +438,7 @@ fn default_name_prefix() -> String {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[x_kube(
     validation = Rule::new("has(self.storageClassName) == has(oldSelf.storageClassName) && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)")
-        .message("storageClassName cannot be changed: the volumes exist already"),
+        .message("storageClassName cannot be changed: the volumes exist already. Brokers can get another class in spec.broker.pools"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct StorageSpec {

@@ -104,7 +104,8 @@ pub struct RocketClusterStatus {
     /// The last restore drills, with broker.backup.drill.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore_drill: Option<RestoreDrillStatus>,
-    /// The size of the largest volume of the brokers; the spec cannot ask for less.
+    /// The size of the largest volume of the brokers, without pools that have their own size;
+    /// spec.broker.storage cannot ask for less.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 24))]
     pub broker_volume_size: Option<String>,
@@ -112,7 +113,8 @@ pub struct RocketClusterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 24))]
     pub name_server_volume_size: Option<String>,
-    /// The number of broker groups.
+    /// The number of broker groups that spec.broker.groups counts, without new ones that have not
+    /// opened yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<i32>,
     /// A label selector for the broker pods, for the scale subresource.
@@ -204,6 +206,9 @@ pub struct GrpcEndpointStatus {
 pub struct BrokerGroupStatus {
     /// Broker name.
     pub name: String,
+    /// Its pool, if the spec has or had one for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
     /// The pod that has the role of the master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master: Option<String>,

@@ -146,7 +146,7 @@ mod tests {
     fn an_error_names_its_field() {
         let sidecar = |more: Value| json!({"pod": {"sidecars": [{"name": "a"}, more]}});
         for (broker, expected) in [
-            (json!({"pools": []}), "pools: unknown field"),
+            (json!({"shards": []}), "shards: unknown field"),
             (
                 json!({"failover": {"fencing": {}}}),
                 "failover.fencing: unknown field",

@@ -17,9 +17,9 @@ use crate::validate::ValidatedClusterSpec;
 /// Where the init container has [`restore_config_map`].
 const RESTORED_DIR: &str = "/etc/restored";
 const RESTORED_KEY: &str = "done";
-/// The key with the number of broker groups that begin with a backup.
+/// The key with the numbers of the broker groups, separated by commas.
 pub const GROUPS_KEY: &str = "groups";
-/// The key with the number of members of each group, separated by commas.
+/// The key with the number of members of each of these groups.
 pub const MEMBERS_KEY: &str = "members";
 /// Where both containers have their Secret.
 const SECRET_DIR: &str = "/etc/s3";
@@ -106,15 +106,16 @@ pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container
     Some(container)
 }
 
-/// The ConfigMap that tells the init containers how many groups begin with a backup, and later that
+/// The ConfigMap that tells the init containers which groups begin with a backup, and later that
 /// the cluster has begun. If the volume of a master is lost then, its slaves have newer messages
 /// than the backup. The pod template must not change for this, or all brokers would restart.
 pub(super) fn restore_config_map(cluster: &ValidatedClusterSpec) -> Option<ConfigMap> {
     cluster.broker.restore.as_ref()?;
     let done = (RESTORED_KEY.to_owned(), String::new());
-    let groups = (GROUPS_KEY.to_owned(), cluster.broker.groups.to_string());
+    let numbers = Vec::from_iter(cluster.broker.groups.keys().map(i32::to_string));
+    let groups = (GROUPS_KEY.to_owned(), numbers.join(","));
     let members = cluster.broker.restores_when_empty().then(|| {
-        let sizes = (0..cluster.broker.groups).map(|g| cluster.broker.replicas(g).to_string());
+        let sizes = (cluster.broker.groups.keys()).map(|g| cluster.broker.replicas(*g).to_string());
         (MEMBERS_KEY.to_owned(), Vec::from_iter(sizes).join(","))
     });
     let data = [groups].into_iter().chain(members);

@@ -161,7 +161,13 @@ pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<Str
         dynamic.insert(PERMISSION.to_owned(), PERM_READ_ONLY.to_owned());
     }
     // Their message groups wait for them until they are removed, not as soon as they are named.
-    let exists = |name: &str| (0..cluster.broker.groups).any(|g| cluster.broker.name(g) == name);
+    let exists = |name: &str| {
+        cluster
+            .broker
+            .groups
+            .keys()
+            .any(|g| cluster.broker.name(*g) == name)
+    };
     let lost = cluster.broker.scale_in.lost_broker_groups.iter();
     let removed = Vec::from_iter(lost.map(String::as_str).filter(|name| !exists(name)));
     if !removed.is_empty() {

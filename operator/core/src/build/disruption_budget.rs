@@ -22,12 +22,14 @@ pub(crate) fn budget_of(cluster: &ValidatedClusterSpec, group: i32) -> i32 {
             && cluster.failover.stage(group) == FailoverStage::On(DataDurability::Required)
             && cluster.broker.replicas(group) < 3
     };
-    let groups = cluster.broker.groups;
-    if (0..groups).all(|group| cluster.elects_master(group) && !needs_both(group)) {
-        group
-    } else {
+    let groups = cluster.broker.group_numbers();
+    let stands_alone = |group: &i32| cluster.elects_master(*group) && !needs_both(*group);
+    match groups.binary_search(&group) {
         // Neighbours are in different budgets, because a rolling restart takes them together.
-        group % (groups / 2).max(1)
+        Ok(position) if !groups.iter().all(stands_alone) => {
+            groups[position % (groups.len() / 2).max(1)]
+        }
+        _ => group,
     }
 }
 
@@ -53,7 +55,8 @@ pub(crate) fn build(
     let Some(limit) = cluster.broker.disruption_budget.limit() else {
         return budgets;
     };
-    let owners = Vec::from_iter((0..cluster.broker.groups).map(|g| (g, budget_of(cluster, g))));
+    let owners =
+        Vec::from_iter((cluster.broker.groups.keys()).map(|g| (*g, budget_of(cluster, *g))));
     for (first, _) in owners.iter().filter(|(group, owner)| group == owner) {
         let members = owners.iter().filter(|(_, owner)| owner == first);
         let groups = Vec::from_iter(members.map(|(group, _)| *group));

@@ -9,9 +9,9 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::pod::{container_security, default_resources};
-use super::{BACKUP, LABEL_COMPONENT, LABEL_GROUP, RESTORE, config_hash, meta, names};
+use super::{LABEL_COMPONENT, LABEL_GROUP, config_hash, meta, names};
 use crate::api::PodOverrides;
-use crate::record::RevertibleSettings;
+use crate::record::{RevertibleSettings, is_tool};
 use crate::validate::ValidatedClusterSpec;
 
 /// The value of [`LABEL_COMPONENT`] of these pods, and the beginning of their containers' names. No
@@ -99,7 +99,7 @@ fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) 
         .iter()
         .chain(like.init_containers.iter().flatten());
     let has_tools = cluster.broker.backup.is_some() || cluster.broker.restore.is_some();
-    let tools = others.find(|c| has_tools && [BACKUP, RESTORE].contains(&c.name.as_str()));
+    let tools = others.find(|container| has_tools && is_tool(container));
     let mut resources = default_resources("10m", "32Mi", MEMORY_LIMIT_MIB);
     // Users cannot set the resources of this pod, and their ResourceQuota may want a CPU limit.
     let limits = resources.limits.get_or_insert_default();

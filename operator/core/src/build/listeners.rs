@@ -115,7 +115,7 @@ pub(super) fn services(cluster: &ValidatedClusterSpec, listener: &ListenerSpec) 
         let open = vec![port("grpc", number, GRPC, Some(number))];
         services.push(derive(grpc_bootstrap_service(cluster), false, open));
     }
-    for group in 0..cluster.broker.groups {
+    for group in cluster.broker.group_numbers() {
         for ordinal in 0..cluster.broker.replicas(group) {
             let chosen = numbered_ports(listener, group, ordinal);
             if chosen.is_none() && listener.first_port.is_some() {

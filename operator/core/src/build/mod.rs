@@ -50,7 +50,7 @@ use crate::api::{BrokerStatusRole, ClusterMode, GROUP, VERSION};
 use crate::names;
 pub use crate::names::{BACKUP, RESTORE, TLS_VOLUMES};
 use crate::record::{AppliedPodSettings, StatefulSetRecord, StatefulSetRecords, config_hashes};
-use crate::validate::ValidatedClusterSpec;
+use crate::validate::{BrokerPool, ValidatedClusterSpec};
 
 /// Port of the name servers.
 pub const NAME_SERVER_PORT: i32 = 9876;
@@ -103,6 +103,9 @@ pub const ANNOTATION_DYNAMIC_KEYS: &str = "rocketcluster.io/dynamic-keys";
 /// On a volume claim: its broker group was drained or given up, or has never taken messages. So it
 /// may be removed.
 pub const ANNOTATION_RELEASED: &str = "rocketcluster.io/released";
+/// On a volume claim: the storage class that the spec asked for when it was made; empty for the
+/// default class. Kubernetes, or a restore, may have given the claim another one.
+pub const ANNOTATION_STORAGE_CLASS: &str = "rocketcluster.io/storage-class";
 /// On a pod: `in-turn` restarts it when the checks of a rolling restart allow it, `now` without
 /// them.
 pub const ANNOTATION_RESTART: &str = "rocketcluster.io/restart";
@@ -198,7 +201,7 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
         ingresses: Vec::new(),
         records: StatefulSetRecords::new(),
     };
-    for group in 0..cluster.broker.groups {
+    for group in cluster.broker.group_numbers() {
         objects.config_maps.push(broker_config_map(cluster, group));
         objects.services.push(broker_group_service(cluster, group));
         for ordinal in 0..cluster.broker.replicas(group) {
@@ -232,9 +235,11 @@ fn record(
 ) -> StatefulSetRecord {
     let group = (set.labels().get(LABEL_GROUP)).and_then(|group| group.parse().ok());
     let spec_hash = migration::spec_hash(cluster, group, failover::spec_hash(cluster, group));
+    let pool = group.map(|group| BrokerPool::clone(&cluster.broker.pool(group)));
     let applied = AppliedPodSettings {
         operator_version: cluster.operator_version.clone(),
         spec_hash,
+        pool_settings: (pool.as_ref().map(|pool| pool.pod_settings.clone())).unwrap_or_default(),
         template: (set.spec.as_ref().map(|spec| spec.template.clone())).unwrap_or_default(),
         config_hashes: config_hashes(files.data.as_ref()),
     };
@@ -249,6 +254,7 @@ fn record(
         Some(group) => StatefulSetRecord {
             replicas: broker.replicas(group),
             applied,
+            pool,
             close_reason: broker.closed.get(&group).copied(),
             failover_stage: cluster.failover.stage(group),
             migration_stage: (broker.migration.as_ref())

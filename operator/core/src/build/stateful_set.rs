@@ -13,9 +13,9 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 
 use super::{
-    BROKER_GRPC_PORT, BROKER_HTTP_PORT, BROKER_PORT, BROKER_VIP_PORT, CLAIM, CONFIG_DIR,
-    ClusterComponent, NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT, controller_port, meta, names, pod,
-    replication_port, security, selector,
+    ANNOTATION_STORAGE_CLASS, BROKER_GRPC_PORT, BROKER_HTTP_PORT, BROKER_PORT, BROKER_VIP_PORT,
+    CLAIM, CONFIG_DIR, ClusterComponent, NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT, controller_port,
+    meta, names, pod, replication_port, security, selector,
 };
 use crate::api::{StorageSpec, VolumeRetentionPolicy};
 use crate::validate::ValidatedClusterSpec;
@@ -89,7 +89,8 @@ pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
 }
 
 pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet {
-    let spec = &cluster.broker;
+    let (spec, pool) = (&cluster.broker, cluster.broker.pool(group));
+    let resources = (pool.pod_settings.resources.as_ref()).or(spec.resources.as_ref());
     let ports = [
         ("remoting", BROKER_PORT),
         ("fast", BROKER_VIP_PORT),
@@ -106,10 +107,10 @@ pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet 
         image: &spec.image,
         ports: &ports,
         grace_seconds: broker_grace_seconds(cluster),
-        resources: spec.resources.clone().unwrap_or_else(|| {
+        resources: resources.cloned().unwrap_or_else(|| {
             pod::default_resources("100m", "128Mi", broker_memory_limit_mib(cluster))
         }),
-        overrides: &spec.pod,
+        overrides: &pool.pod_settings.placement.applied_to(&spec.pod),
     });
     stateful_set(
         cluster,
@@ -118,7 +119,7 @@ pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet 
         &names::broker_group(&cluster.name, group),
         spec.replicas(group),
         template,
-        &spec.storage,
+        &spec.storage_of(group),
     )
 }
 
@@ -183,10 +184,12 @@ pub(crate) fn retention(retention: VolumeRetentionPolicy) -> String {
 }
 
 fn claim(labels: BTreeMap<String, String>, storage: &StorageSpec) -> PersistentVolumeClaim {
+    let class = storage.storage_class_name.clone().unwrap_or_default();
     PersistentVolumeClaim {
         metadata: ObjectMeta {
             name: Some(CLAIM.to_owned()),
             labels: Some(labels),
+            annotations: Some([(ANNOTATION_STORAGE_CLASS.to_owned(), class)].into()),
             ..ObjectMeta::default()
         },
         spec: Some(claim_spec(

@@ -579,7 +579,7 @@ fn every_mount_of_the_containers_for_backups_has_its_volume() {
             .find(|volume| volume.name == names::DRILL_VOLUME);
         assert!(json!(scratch)[kind].is_object(), "{scratch:?}");
         let told = objects.config_maps.last().unwrap();
-        assert_eq!(json!(told.data), json!({"groups": "2", "members": "2,2"}));
+        assert_eq!(json!(told.data), json!({"groups": "0,1", "members": "2,2"}));
     }
 }
 
@@ -620,7 +620,7 @@ fn brokers_of_a_new_cluster_begin_with_a_backup() {
     let told = objects.config_maps.last().unwrap();
     assert_eq!(
         told.data,
-        Some([("groups".to_owned(), "3".to_owned())].into())
+        Some([("groups".to_owned(), "0,1,2".to_owned())].into())
     );
     let mounts = json!([
         {"name": "data", "mountPath": "/data"},

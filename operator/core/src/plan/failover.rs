@@ -72,7 +72,7 @@ pub(super) fn recall(
     let recorded = recorded_controllers(&cluster.name, observed);
     let is_new = !exists(observed, &names::name_server(&cluster.name));
     let failover = &mut cluster.failover;
-    for group in observed.groups().chain(0..cluster.broker.groups) {
+    for group in cluster.broker.group_numbers() {
         let set = names::broker_group(&cluster.name, group);
         let stage = match recorded_stage(observed, &set) {
             // The durability is changed in running brokers.
@@ -366,7 +366,10 @@ pub(super) fn forget_unused(
     let (name_server, controller) = observed.controller()?;
     let is_unused = |name: &str| {
         let group = cluster.broker.group_named(name)?;
-        Some(group >= cluster.broker.groups || cluster.failover.stage(group) == FailoverStage::Off)
+        Some(
+            !cluster.broker.groups.contains_key(&group)
+                || cluster.failover.stage(group) == FailoverStage::Off,
+        )
     };
     let row = controller.iter().find(|row| {
         row.cluster == cluster.cluster_name

@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::apps::v1::StatefulSet;
 
 use super::gate::may_take_messages;
-use super::{desired_pods, update};
+use super::{desired_pods, pools, update};
 use crate::build::{DYNAMIC_MARK, build};
+use crate::names;
 use crate::record::StatefulSetRecord;
 use crate::validate::ValidatedClusterSpec;
 
@@ -20,6 +21,8 @@ pub struct SpecChangeForecast {
     pub restarts: BTreeMap<String, Vec<String>>,
     /// The other pods that get new values, with the keys.
     pub reconfigured: BTreeMap<String, Vec<String>>,
+    /// The groups that keep their pool, because the mode does not let them replace their volumes.
+    pub refused_groups: Vec<String>,
     /// Ordered and compacted topics whose keys go to other queues.
     pub key_moves: Vec<String>,
     /// Those that keep groups from being removed, until `rebalanceTopics` names them.
@@ -28,7 +31,7 @@ pub struct SpecChangeForecast {
 
 /// Compares two specs that were validated with the same defaults. `live` are the cluster's
 /// StatefulSets, and `ordered_topics` has the number of broker groups of each ordered or compacted
-/// topic.
+/// topic; they are taken to be the lowest.
 pub fn forecast(
     old: &ValidatedClusterSpec,
     new: &ValidatedClusterSpec,
@@ -45,6 +48,21 @@ pub fn forecast(
             .collect()
     };
     let (mut before, after) = (pods(old), pods(new));
+    let mut new = new.clone();
+    let mut moving = BTreeSet::new();
+    for (group, pool) in &old.broker.groups {
+        let next = new.broker.groups.get(group);
+        if next.is_none_or(|next| next.storage_class_name == pool.storage_class_name) {
+            continue;
+        }
+        if pools::obstacle(&new).is_some() {
+            forecast.refused_groups.push(old.broker.name(*group));
+            new.broker.groups.insert(*group, pool.clone());
+        } else {
+            moving.insert(names::broker_group(&new.name, *group));
+        }
+    }
+    let new = &new;
     let (old_objects, new_objects) = (build(old), build(new));
     let live = StatefulSetRecord::read_all(live.iter().map(|set| &set.metadata));
     for (pod, set) in after {
@@ -60,9 +78,12 @@ pub fn forecast(
         if from.map(|from| &from.template) != to.map(|to| &to.template) {
             reasons.push("pod settings".to_owned());
         }
+        if moving.contains(&set) {
+            reasons.push("another storage class".to_owned());
+        }
         if let (Some(live), Some(to)) = (live.get(&set), to)
             && live.pending_update.is_some()
-            && live.applied.spec_hash != to.spec_hash
+            && !live.applied.has_same_spec(to)
             && from.map(|from| update::fingerprint(old, from)) != Some(update::fingerprint(new, to))
         {
             reasons.push("the pending update of the operator".to_owned());
@@ -75,14 +96,28 @@ pub fn forecast(
     }
     forecast.removed = before.into_keys().collect();
     for (topic, &groups) in ordered_topics.iter().filter(|_| !new.hibernated) {
-        let writable = |cluster, groups: i32| {
-            Vec::from_iter((0..groups).filter(|group| may_take_messages(cluster, *group)))
+        let writable = |cluster, groups: &BTreeSet<i32>| {
+            Vec::from_iter(
+                groups
+                    .iter()
+                    .copied()
+                    .filter(|group| may_take_messages(cluster, *group)),
+            )
         };
+        let lowest = old
+            .broker
+            .groups
+            .keys()
+            .take(usize::try_from(groups).unwrap_or(0));
+        let (now, desired) = (
+            BTreeSet::from_iter(lowest.copied()),
+            &new.broker.desired_groups,
+        );
         let is_named = new.broker.rebalance_topics.contains(topic);
-        let later = if is_named { new.broker.groups } else { groups };
-        if later > new.broker.groups {
+        let later = if is_named { desired } else { &now };
+        if !later.is_subset(desired) {
             forecast.blocking_topics.push(topic.clone());
-        } else if writable(old, groups) != writable(new, later) {
+        } else if writable(old, &now) != writable(new, later) {
             forecast.key_moves.push(topic.clone());
         }
     }

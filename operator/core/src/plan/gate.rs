@@ -37,8 +37,8 @@ pub(super) enum GatedStep<'a> {
     ChangeMode(&'a DesiredPod),
     /// Let a running broker take no new messages, while these pods restart.
     Fence(&'a str, &'a [PodRestart]),
-    /// Let a group take no new messages, because only the first `staying` groups are wanted.
-    CloseGroup { group: i32, staying: i32 },
+    /// Let a group take no new messages, because the spec has it no more.
+    CloseGroup(i32),
     /// Move the queues of a group's topics to other groups.
     MoveQueues(i32),
     /// Delete a closed group.
@@ -53,6 +53,8 @@ pub(super) enum GatedStep<'a> {
     RemoveMember(&'a ObservedBrokerGroup, &'a str),
     /// Restart a broker with an empty volume.
     DeleteVolume(&'a DesiredPod, &'a ObservedPod),
+    /// The same for the storage class of its pool. A master hands over first.
+    ReplaceVolume(&'a DesiredPod, &'a ObservedPod),
     /// Let the Apache master of a group take no new messages.
     CloseSource(i32),
     /// Replace the Apache master of a group by its first broker.
@@ -154,7 +156,7 @@ impl<'a> SafetyGate<'a> {
                 self.keeps_last_master(wanted)
             }
             GatedStep::Fence(pod, restarts) => self.fence_keeps_queues(pod, restarts),
-            GatedStep::CloseGroup { group, staying } => self.close_keeps_queues(group, staying),
+            GatedStep::CloseGroup(group) => self.close_keeps_queues(group),
             GatedStep::MoveQueues(group) => self.keeps_keys(group),
             GatedStep::RemoveGroup(group) => {
                 self.is_drained(group)?;
@@ -174,6 +176,7 @@ impl<'a> SafetyGate<'a> {
                 self.is_loss_accepted(wanted, pod)
             }
             GatedStep::DeleteVolume(wanted, pod) => self.can_spare_volume(wanted, pod),
+            GatedStep::ReplaceVolume(wanted, pod) => self.can_replace_volume(wanted, pod),
             GatedStep::CloseSource(group) => {
                 self.keeps_claims(&names::broker_group(&self.cluster.name, group))?;
                 self.can_replace_source(group)
@@ -185,14 +188,15 @@ impl<'a> SafetyGate<'a> {
 
     fn groups(&self) -> &[ObservedBrokerGroup] {
         self.groups.get_or_init(|| {
-            (0..self.cluster.broker.groups)
-                .map(|group| ObservedBrokerGroup::observe(self.cluster, self.observed, group))
+            (self.cluster.broker.groups.keys())
+                .map(|group| ObservedBrokerGroup::observe(self.cluster, self.observed, *group))
                 .collect()
         })
     }
 
     fn group(&self, group: i32) -> Option<&ObservedBrokerGroup> {
-        self.groups().get(usize::try_from(group).ok()?)
+        let all = self.groups();
+        all.get(all.binary_search_by_key(&group, |own| own.group).ok()?)
     }
 
     fn inventories(&self) -> &MasterMetadataInventories {
@@ -248,7 +252,7 @@ impl<'a> SafetyGate<'a> {
                     "the queues of its static topics ({}) cannot move",
                     list(&fixed)
                 ),
-                "delete these topics, or raise spec.broker.groups again",
+                "delete these topics, or add the group to the spec again",
             );
         }
         let pinned: Vec<String> = (own.topics.iter())
@@ -264,7 +268,7 @@ impl<'a> SafetyGate<'a> {
                 "the keys of its ordered or compacted topics ({}) would move to other queues",
                 list(&pinned)
             ),
-            "name these topics in spec.broker.rebalanceTopics if new messages may overtake unread ones, or raise spec.broker.groups again",
+            "name these topics in spec.broker.rebalanceTopics if new messages may overtake unread ones, or add the group to the spec again",
         )
     }
 

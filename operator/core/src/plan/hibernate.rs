@@ -8,7 +8,7 @@ use crate::validate::ValidatedClusterSpec;
 
 /// Keeps the size of each group, because a change of it needs running brokers.
 pub(super) fn keep_sizes(cluster: &mut ValidatedClusterSpec, observed: &ObservedCluster) {
-    for group in 0..cluster.broker.groups {
+    for group in cluster.broker.group_numbers() {
         let set = names::broker_group(&cluster.name, group);
         if let Some(size) = observed.size_before_resize(&set, cluster.broker.replicas_per_group) {
             cluster.broker.staged.insert(group, size);

@@ -11,7 +11,7 @@ use kube::ResourceExt as _;
 
 use super::update::build_effective;
 use super::{ObservedCluster, RefusalReason, RejectedSpecChange};
-use crate::build::{DesiredKubeObjects, LABEL_GROUP, image_check_pod};
+use crate::build::{DesiredKubeObjects, image_check_pod};
 use crate::names;
 use crate::record::AppliedPodSettings;
 use crate::validate::ValidatedClusterSpec;
@@ -75,11 +75,11 @@ pub(super) fn decide(
     if cluster.skip_image_check || recorded.all(|image| wanted.contains(&image)) {
         return plan;
     }
-    // One pod for the name servers, and one for all broker groups.
-    let mut pods = BTreeMap::new();
+    // One pod for the name servers, and one for each placement of brokers.
+    let mut pods = Vec::new();
     let mut objects = build_effective(cluster, observed).0;
     for set in objects.stateful_sets {
-        let (name, is_broker) = (set.name_any(), set.labels().contains_key(LABEL_GROUP));
+        let name = set.name_any();
         let Some(new) = objects.records.remove(&name).map(|record| record.applied) else {
             continue;
         };
@@ -98,15 +98,17 @@ pub(super) fn decide(
             new.tools_image().zip(old.tools_image()),
         ];
         if (images.into_iter().flatten()).any(|(new, old)| new != old && !is_good(new)) {
-            pods.entry(is_broker)
-                .or_insert_with(|| image_check_pod(cluster, &set));
+            let pod = image_check_pod(cluster, &set);
+            if !pods.contains(&pod) {
+                pods.push(pod);
+            }
             plan.held.insert(name, old);
         }
     }
     if cluster.hibernated {
         return plan;
     }
-    plan.pods = pods.into_values().collect();
+    plan.pods = pods;
     for pod in &plan.pods {
         let check = observed.image_checks.get(&pod.name_any());
         match check.and_then(|check| check.outcome.as_ref()) {

@@ -28,7 +28,7 @@ fn lending_groups(
         pods.filter_map(|pod| pod.server.as_ref())
             .all(|server| server.uses_pod_ip)
     };
-    (0..cluster.broker.groups)
+    (cluster.broker.groups.keys().copied())
         .filter(|group| cluster.elects_master(*group) && !cluster.hibernated)
         .map(|group| ObservedBrokerGroup::observe(cluster, observed, group))
         .filter(uses_pod_ips)

@@ -106,7 +106,7 @@ pub fn recall(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<RejectedSpecChange> {
-    let mut stages = (observed.groups().chain(0..cluster.broker.groups))
+    let mut stages = (cluster.broker.group_numbers().into_iter())
         .filter_map(|group| Some((group, recorded_stage(&cluster.name, observed, group)?)));
     if let Some(migration) = &mut cluster.broker.migration {
         migration.stages = stages.collect();
@@ -134,7 +134,7 @@ pub(super) fn advance(
     let Some(mut migration) = cluster.broker.migration.clone() else {
         return plan;
     };
-    for group in 0..cluster.broker.groups {
+    for group in cluster.broker.group_numbers() {
         let planner = GroupMigrationPlanner {
             cluster,
             observed,
@@ -181,7 +181,8 @@ pub(super) fn promotion(
     outdated: &[OutdatedPod],
 ) -> Option<PodRestart> {
     cluster.broker.migration.as_ref()?;
-    let mut taken_over = (0..cluster.broker.groups).filter(|g| !cluster.broker.follows_source(*g));
+    let mut taken_over =
+        (cluster.broker.groups.keys().copied()).filter(|g| !cluster.broker.follows_source(*g));
     taken_over.find_map(|group| {
         let pod = observed.pod(&names::broker_pod(&cluster.name, group, 0))?;
         let is_slave = matches!(
@@ -358,7 +359,7 @@ impl GroupMigrationPlanner<'_> {
             };
             GroupMigrationStep::taking_over(stage, message)
         };
-        let default = if self.cluster.broker.groups > 1 {
+        let default = if self.cluster.broker.groups.len() > 1 {
             DEFAULT_DRAIN_SECONDS
         } else {
             0

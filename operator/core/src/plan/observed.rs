@@ -121,13 +121,23 @@ impl ObservedCluster {
     pub(super) fn claims_of<'a>(
         &'a self,
         stateful_set: &str,
-    ) -> impl Iterator<Item = (&'a String, &'a ObservedClaim)> {
-        let from = self
-            .claims
-            .range(format!("{stateful_set}-")..format!("{stateful_set}."));
-        from.filter(move |(pod, claim)| {
-            names::is_pod_of(pod, stateful_set) && !claim.is_terminating()
-        })
+    ) -> impl Iterator<Item = (&'a String, &'a ObservedClaim)> + use<'a> {
+        (self.all_claims_of(stateful_set)).filter(|(_, claim)| !claim.is_terminating())
+    }
+
+    /// The same with those that are being deleted.
+    pub(super) fn all_claims_of<'a>(
+        &'a self,
+        stateful_set: &str,
+    ) -> impl Iterator<Item = (&'a String, &'a ObservedClaim)> + use<'a> {
+        let set = stateful_set.to_owned();
+        let from = self.claims.range(format!("{set}-")..format!("{set}."));
+        from.filter(move |(pod, _)| names::is_pod_of(pod, &set))
+    }
+
+    /// Whether this pod has a claim that has never had a volume.
+    pub(super) fn has_unbound_claim(&self, pod: &str) -> bool {
+        (self.claims.get(pod)).is_some_and(|claim| claim.volume.is_none())
     }
 
     /// The pod with the name of its PersistentVolume, if its claim is being deleted and waits only
@@ -165,6 +175,7 @@ pub struct ObservedClaim {
     pub needs_remount: bool,
     /// The name of its PersistentVolume, once it is bound.
     pub volume: Option<String>,
+    pub storage_class_name: Option<String>,
 }
 
 impl ObservedClaim {

@@ -14,17 +14,17 @@ use crate::build::disruption_budget::budget_of;
 use crate::validate::ValidatedClusterSpec;
 
 /// One of so many groups may be without one of its brokers.
-const GROUPS_PER_BROKER_RESTART: i32 = 2;
+const GROUPS_PER_BROKER_RESTART: usize = 2;
 /// One of so many groups may be without its master.
-const GROUPS_PER_MASTER_RESTART: i32 = 4;
+const GROUPS_PER_MASTER_RESTART: usize = 4;
 
 /// How many groups may be without one of their brokers in a planned restart.
 pub(crate) fn max_unavailable_groups(cluster: &ValidatedClusterSpec) -> usize {
     fraction_of_groups(cluster, GROUPS_PER_BROKER_RESTART)
 }
 
-fn fraction_of_groups(cluster: &ValidatedClusterSpec, groups: i32) -> usize {
-    usize::try_from(cluster.broker.groups / groups).map_or(1, |most| most.max(1))
+fn fraction_of_groups(cluster: &ValidatedClusterSpec, groups: usize) -> usize {
+    (cluster.broker.groups.len() / groups).max(1)
 }
 
 /// The broker of a group that restarts next.

@@ -36,6 +36,8 @@ pub enum RefusalReason {
     RolledBack,
     /// A Secret does not have what the cluster needs.
     SecretNotUsable,
+    /// A group keeps its volumes, because no other broker can become its master.
+    StorageClassChangeRefused,
     /// An old master does not take a key.
     TakeoverRefused,
     /// An old master takes messages beside the new one.
@@ -62,6 +64,7 @@ impl RefusalReason {
             Self::RollbackRefused => "RollbackRefused",
             Self::RolledBack => "RolledBack",
             Self::SecretNotUsable => "SecretNotUsable",
+            Self::StorageClassChangeRefused => "StorageClassChangeRefused",
             Self::TakeoverRefused => "TakeoverRefused",
             Self::TwoMasters => "TwoMasters",
             Self::VolumeCannotShrink => "VolumeCannotShrink",

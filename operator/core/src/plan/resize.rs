@@ -35,7 +35,7 @@ pub(super) fn plan_resize(
 ) -> BrokerGroupResizePlan {
     let mut staged = BrokerGroupResizePlan::default();
     let wanted = cluster.broker.replicas_per_group;
-    for group in 0..cluster.broker.groups {
+    for group in cluster.broker.group_numbers() {
         let set = names::broker_group(&cluster.name, group);
         let Some(live) = observed.size_before_resize(&set, wanted) else {
             continue;

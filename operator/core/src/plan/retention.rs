@@ -56,15 +56,14 @@ fn is_same(owner: &OwnerReference, set: &StatefulSet) -> bool {
     set.metadata.uid.as_ref() == Some(&owner.uid)
 }
 
-/// The number of groups up to the highest one with a claim that is kept and was not released.
-pub(super) fn kept_group_count(observed: &ObservedCluster) -> i32 {
+/// The group of each claim that is kept and was not released.
+pub(super) fn kept_groups(observed: &ObservedCluster) -> impl Iterator<Item = i32> {
     let kept = observed.claims.iter().filter(|(_, claim)| {
         // The claims of a deleted StatefulSet follow it a moment later.
         let follows = claim.owners().any(|owner| owner.kind == "StatefulSet");
         !claim.is_terminating() && !claim.is_released() && !follows
     });
-    let groups = kept.filter_map(|(pod, _)| names::group_of(pod));
-    (groups.filter(|group| *group < MAX_GROUPS).max()).map_or(0, |group| group + 1)
+    kept.filter_map(|(pod, _)| names::group_of(pod))
 }
 
 /// Whether a group has a volume that may have unread messages.

@@ -8,6 +8,9 @@
 //! If the server was never started, the spec may be right, and its Secret or its quota late. Then a
 //! pod of its own finds out when the cause is gone, and the spec is tried once more.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 
@@ -19,9 +22,10 @@ use crate::build::{
     ClusterComponent, DesiredKubeObjects, LABEL_COMPONENT, build, config_hash, start_check_pod,
 };
 use crate::record::{
-    AppliedPodSettings, ComponentRolloutRecord, RevertibleSettings, Rollback, RolloutRecord,
+    AppliedPodSettings, ComponentRolloutRecord, RevertiblePool, RevertibleSettings, Rollback,
+    RolloutRecord,
 };
-use crate::validate::ValidatedClusterSpec;
+use crate::validate::{PoolPodSettings, ValidatedClusterSpec};
 use crate::{keys, names};
 
 /// Larger settings are not recorded. All annotations of an object together may have 256 KiB.
@@ -104,7 +108,21 @@ impl RevertibleSettings {
                 format!("{:?}", keys_like(&STORE_FORMAT_KEYS)),
             ),
         ];
+        let mut pools: Vec<RevertiblePool> = Vec::new();
+        for (group, pool) in broker.groups.iter().filter(|_| is_broker) {
+            match pools.last_mut() {
+                Some(last) if last.name == pool.name && last.settings == pool.pod_settings => {
+                    last.groups.insert(*group);
+                }
+                _ => pools.push(RevertiblePool {
+                    name: pool.name.clone(),
+                    groups: BTreeSet::from([*group]),
+                    settings: pool.pod_settings.clone(),
+                }),
+            }
+        }
         Self {
+            pools,
             image: image.clone(),
             tools_image: is_broker.then(|| broker.tools_image.clone()),
             shutdown_drain_ms: is_broker.then_some(broker.shutdown_drain_ms),
@@ -129,6 +147,11 @@ impl RevertibleSettings {
         }
         mark(&mut cluster.asked.broker);
         let broker = &mut cluster.broker;
+        for (group, pool) in &mut broker.groups {
+            if let Some(settings) = self.pool_settings(*group, &pool.name) {
+                Arc::make_mut(pool).pod_settings.clone_from(settings);
+            }
+        }
         if let Some(image) = self.tools_image {
             broker.tools_image = image;
         }
@@ -136,6 +159,42 @@ impl RevertibleSettings {
         broker.config.extend(self.config);
         broker.shutdown_drain_ms = self.shutdown_drain_ms.unwrap_or(broker.shutdown_drain_ms);
         (broker.image, broker.resources, broker.pod) = (self.image, self.resources, self.pod);
+    }
+
+    /// The settings of a group, or else of the pool that has it now; `None` if both are new.
+    fn pool_settings(&self, group: i32, pool: &str) -> Option<&PoolPodSettings> {
+        let by_group = self.pools.iter().find(|own| own.groups.contains(&group));
+        let found = by_group.or_else(|| self.pools.iter().find(|own| own.name == pool));
+        found.map(|own| &own.settings)
+    }
+
+    /// The first group that has other settings of its pool in `new`: these, and the new ones.
+    fn changed_group<'a>(&'a self, new: &'a Self) -> Option<(i32, [&'a PoolPodSettings; 2])> {
+        let mut groups =
+            (new.pools.iter()).flat_map(|pool| pool.groups.iter().map(move |g| (*g, pool)));
+        groups.find_map(|(group, pool)| {
+            let old = self.pool_settings(group, &pool.name)?;
+            (*old != pool.settings).then_some((group, [old, &pool.settings]))
+        })
+    }
+
+    /// Whether a rollback from `new` to these settings would change nothing.
+    fn is_same_as(&self, new: &Self) -> bool {
+        let pools = new.pools.clone();
+        self.changed_group(new).is_none()
+            && Self {
+                pools,
+                ..self.clone()
+            } == *new
+    }
+
+    /// These settings as the pods of a pool have them.
+    fn in_pool(&self, pool: &PoolPodSettings) -> Self {
+        Self {
+            resources: pool.resources.clone().or_else(|| self.resources.clone()),
+            pod: pool.placement.applied_to(&self.pod),
+            ..self.clone()
+        }
     }
 
     /// What the step from `self` to `new` has changed that must not be undone.
@@ -224,6 +283,7 @@ impl RolloutGuard {
             if let (Some(rollback), Some(good)) = (&own.rollback, &own.last_good) {
                 good.clone().restore(cluster, component);
                 cluster.rollout.failed_pods.extend(rollback.uid.clone());
+                cluster.rollout.is_rolled_back = true;
             }
         }
         cluster.rollout.send_failures = send_check::failures(cluster, observed, &record);
@@ -282,7 +342,7 @@ impl RolloutGuard {
                 };
                 // Brokers do not try their part of a change that has failed in the name servers.
                 let is_revertible = |good: &RevertibleSettings| {
-                    *good != current
+                    !good.is_same_as(&current)
                         && good
                             .irreversible_change(&current, own.has_run_other_image)
                             .is_none()
@@ -339,19 +399,31 @@ fn start_checks(
     if cluster.skip_image_check || record.retried_scope.is_some() {
         return None;
     }
-    let sets = [
-        names::name_server(&cluster.name),
-        names::broker_group(&cluster.name, 0),
-    ];
     let mut pods = Vec::new();
-    for ((own, wanted), set) in record.components.iter().zip(wanted).zip(sets) {
-        if let Some((rollback, good)) = own.rollback.as_ref().zip(own.last_good.as_ref()) {
-            if !rollback.has_external_cause {
-                return None;
-            }
-            let template = build(cluster).records.remove(&set)?.applied.template;
-            pods.push(start_check_pod(cluster, &template, wanted, good));
+    for (own, wanted) in record.components.iter().zip(wanted) {
+        let Some((rollback, good)) = own.rollback.as_ref().zip(own.last_good.as_ref()) else {
+            continue;
+        };
+        if !rollback.has_external_cause {
+            return None;
         }
+        let first = || {
+            let pool = wanted.pools.first()?;
+            Some((*pool.groups.first()?, [&pool.settings; 2]))
+        };
+        let (set, good, wanted) = match good.changed_group(wanted).or_else(first) {
+            None => (
+                names::name_server(&cluster.name),
+                good.clone(),
+                wanted.clone(),
+            ),
+            Some((group, [old, new])) => {
+                let set = names::broker_group(&cluster.name, group);
+                (set, good.in_pool(old), wanted.in_pool(new))
+            }
+        };
+        let template = build(cluster).records.remove(&set)?.applied.template;
+        pods.push(start_check_pod(cluster, &template, &wanted, &good));
     }
     Some(pods)
 }
@@ -379,7 +451,9 @@ impl ComponentRolloutRecord {
         let mut changed = pods.iter().filter_map(|wanted| state.current_pod(wanted));
         self.has_run_other_image |=
             good.image != current.image && changed.any(|pod| pod.server.is_some());
-        let needs_other_room = good.resources != current.resources || good.pod != current.pod;
+        let needs_other_room = good.resources != current.resources
+            || good.pod != current.pod
+            || good.changed_group(&current).is_some();
         let failure = state.failure(&pods, needs_other_room)?;
         let trouble = failure.pod.and_then(|pod| pod.trouble.as_deref());
         let is_pull =
@@ -388,7 +462,7 @@ impl ComponentRolloutRecord {
             // The last good settings need the same images from the same registry.
             return None;
         }
-        if *good == current {
+        if good.is_same_as(&current) {
             // These settings are not good either, so the next ones get all the time they need.
             if failure.pod.is_some_and(crashes) {
                 self.last_good = None;

@@ -22,7 +22,7 @@ use super::parallel_restart::{self, RestartCanaryStatus, RestartCandidate};
 use super::{
     DesiredPod, ObservedCluster, ObservedPod, OutdatedPod, PodAvailability, PodRestart,
     PodRestartUrgency, UnhealthyPod, WaitReason, Waits, check_healthy, desired_pods, outdated,
-    revision_pending_message, stale_address, target_revision,
+    pools, revision_pending_message, stale_address, target_revision,
 };
 use crate::api::BrokerStatusRole;
 use crate::build::{ClusterComponent, DesiredKubeObjects, configured_role};
@@ -122,8 +122,8 @@ fn restart_order(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> (Vec<DesiredPod>, Vec<ObservedBrokerGroup>) {
-    let groups: Vec<ObservedBrokerGroup> = (0..cluster.broker.groups)
-        .map(|group| ObservedBrokerGroup::observe(cluster, observed, group))
+    let groups: Vec<ObservedBrokerGroup> = (cluster.broker.groups.keys())
+        .map(|group| ObservedBrokerGroup::observe(cluster, observed, *group))
         .collect();
     let mut pods: Vec<DesiredPod> = desired_pods(cluster)
         .into_iter()
@@ -196,8 +196,17 @@ fn restart_state(
     let Some(revision) = target_revision(observed.stateful_set(&wanted.stateful_set)) else {
         return PodRestartState::RevisionPending;
     };
-    let Some(why) = restart_reason(cluster, objects, observed, pod, &revision) else {
-        return PodRestartState::UpToDate;
+    let replacement = pools::replaces_volume(cluster, pod)
+        .then(|| gate.check(GatedStep::ReplaceVolume(wanted, pod)));
+    let (why, may_replace) = match (
+        restart_reason(cluster, objects, observed, pod, &revision),
+        replacement,
+    ) {
+        (None, None) => return PodRestartState::UpToDate,
+        (Some(why), None) => (why, Ok(())),
+        // A restart with its old volume may repair the pod, and the group with it.
+        (Some(why), Some(Err(_))) if !pod.ready => (why, Ok(())),
+        (_, Some(passed)) => (pools::RESTART_REASON.to_owned(), passed),
     };
     let is_forced = pod.restart == Some(PodRestartUrgency::Now);
     let restart = PodRestart {
@@ -208,7 +217,7 @@ fn restart_state(
         stateful_set: wanted.stateful_set.clone(),
         revision,
     };
-    let mut passed = gate.check(GatedStep::StopPod(wanted));
+    let mut passed = gate.check(GatedStep::StopPod(wanted)).and(may_replace);
     if !is_forced && wanted.component == ClusterComponent::Broker {
         passed = passed.and_then(|()| gate.check(GatedStep::RestartBroker(wanted, pod)));
     }

@@ -5,7 +5,7 @@
 //! the user names them in `rebalanceTopics`. A group that has such a topic is removed only then,
 //! too. Static topics are never copied, and a group with a queue of one is not removed.
 //!
-//! Groups are removed one at a time, the highest first:
+//! Groups that the spec has no more are removed one at a time, the highest first:
 //! 1. The groups that stay get all its topics and consumer groups, with at least as many writable
 //!    queues.
 //! 2. It takes no new messages. Clients hear that with their next routes.
@@ -15,7 +15,7 @@
 //! A group whose master is gone can do none of this. It is removed when the user gives it up in
 //! `lostBrokerGroups`. One that has never taken messages is removed at once.
 //!
-//! Until then, a larger number in the spec opens the group again. The record of a closed group
+//! Until then, the group opens again if the spec has it again. The record of a closed group
 //! has the reason, so nothing else has to be remembered.
 
 pub(super) mod lost;
@@ -133,18 +133,17 @@ pub fn required_reports(
     if cluster.hibernated || cluster.paused {
         return RequiredScalingReports::default();
     }
-    let there = existing_group_count(observed);
-    let leaves = there > cluster.broker.groups;
+    let leaving = next_to_leave(cluster, observed);
     let is_closed = observed
         .groups()
         .any(|group| recorded_close_reason(cluster, observed, group).is_some());
     RequiredScalingReports {
-        inventory: leaves
+        inventory: leaving.is_some()
             || is_closed
             || !cluster.broker.rebalance_topics.is_empty()
             || !cluster.broker.fenced.is_empty()
             || observed.rolls && parallel_restart::max_unavailable_groups(cluster) > 1,
-        unread: leaves.then_some(there - 1),
+        unread: leaving,
     }
 }
 
@@ -193,14 +192,30 @@ impl ScalingPlan {
     }
 }
 
-/// The number of groups that exist, or of the highest one if some are missing.
-fn existing_group_count(observed: &ObservedCluster) -> i32 {
-    observed
-        .groups()
-        .map(|group| group + 1)
-        .max()
-        .unwrap_or(0)
-        .min(MAX_GROUPS)
+/// The groups that run, or whose volumes may have unread messages.
+pub(super) fn existing_groups(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> BTreeSet<i32> {
+    let kept = retention::kept_groups(observed).filter(|_| cluster.broker.migration.is_none());
+    let all = observed.groups().chain(kept);
+    all.filter(|group| (0..MAX_GROUPS).contains(group))
+        .collect()
+}
+
+/// The group that is being removed. One that never opened goes first, because it needs no drain.
+/// Otherwise a drain that has begun is finished.
+fn next_to_leave(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Option<i32> {
+    let surplus = &existing_groups(cluster, observed) - &cluster.broker.desired_groups;
+    surplus.into_iter().max_by_key(|group| {
+        let reason = recorded_close_reason(cluster, observed, *group);
+        let is = |expected| reason == Some(expected);
+        (
+            is(BrokerGroupCloseReason::New),
+            is(BrokerGroupCloseReason::Leaving),
+            *group,
+        )
+    })
 }
 
 /// Why a group takes no messages, as its record says.
@@ -212,28 +227,27 @@ pub(super) fn recorded_close_reason(
     observed.group_record(&cluster.name, group)?.close_reason
 }
 
-/// Decides which groups exist now and which of them are closed, and stores that in `cluster`. If
+/// Decides which groups stay for now and which of them are closed, and stores that in `cluster`. If
 /// nothing may be done, everything stays as it is.
 pub(super) fn scale(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
     acts: bool,
 ) -> ScalingPlan {
-    let (wanted, mut there) = (cluster.broker.groups, existing_group_count(observed));
+    let (wanted, all) = (
+        cluster.broker.desired_groups.clone(),
+        cluster.broker.group_numbers(),
+    );
     // While a cluster moves in, each group gets its topics from its old master.
     let has_own_groups = cluster.broker.migration.is_none();
-    if has_own_groups {
-        there = there.max(retention::kept_group_count(observed));
-    }
-    cluster.broker.groups = wanted.max(there);
     let running: BTreeSet<i32> = observed.groups().collect();
     let is_kept = |group: i32| retention::has_unreleased_claim(cluster, observed, group);
-    let is_new_cluster = running.is_empty() && !(0..wanted.max(there)).any(is_kept);
+    let is_new_cluster = running.is_empty() && !all.iter().copied().any(is_kept);
     let close_reason = |group: i32| {
         let recorded = recorded_close_reason(cluster, observed, group);
         if running.contains(&group) {
             recorded
-        } else if group < wanted && (is_new_cluster || !has_own_groups) {
+        } else if wanted.contains(&group) && (is_new_cluster || !has_own_groups) {
             // All groups begin at the same time, and there is nothing to copy.
             None
         } else if recorded == Some(BrokerGroupCloseReason::New) || !is_kept(group) {
@@ -241,15 +255,18 @@ pub(super) fn scale(
         } else {
             // In a cluster that is applied again, it goes on as it was. But one that starts only to
             // be drained takes no messages, and has not passed the checks of one that is leaving.
-            let joins = group >= wanted || !running.is_empty() || recorded.is_some();
+            let joins = !wanted.contains(&group) || !running.is_empty() || recorded.is_some();
             joins.then_some(BrokerGroupCloseReason::Joining)
         }
     };
-    let closed = (0..wanted.max(there)).filter_map(|group| Some((group, close_reason(group)?)));
+    let closed = all
+        .iter()
+        .filter_map(|group| Some((*group, close_reason(*group)?)));
     cluster.broker.closed = closed.collect();
     if !acts || !has_own_groups {
         return ScalingPlan::default();
     }
+    let leaving = next_to_leave(cluster, observed);
     let mut decides = ScalingPlanner {
         known: masters(cluster, observed),
         cluster,
@@ -260,8 +277,8 @@ pub(super) fn scale(
     decides.reopen_groups();
     decides.join();
     decides.rebalance();
-    if there > wanted {
-        decides.leave(there - 1);
+    if let Some(group) = leaving {
+        decides.leave(group);
     }
     decides.scaling
 }
@@ -302,7 +319,7 @@ pub(super) fn has_pinned_keys(
 struct ScalingPlanner<'a> {
     cluster: &'a mut ValidatedClusterSpec,
     observed: &'a ObservedCluster,
-    wanted: i32,
+    wanted: BTreeSet<i32>,
     known: MasterMetadataInventories,
     scaling: ScalingPlan,
 }
@@ -345,21 +362,22 @@ impl ScalingPlanner<'_> {
 
     /// Groups that are wanted again take messages again.
     fn reopen_groups(&mut self) {
-        let wanted = self.wanted;
         let closed = &mut self.cluster.broker.closed;
-        closed.retain(|group, why| *group >= wanted || *why != BrokerGroupCloseReason::Leaving);
+        closed.retain(|group, why| {
+            !self.wanted.contains(group) || *why != BrokerGroupCloseReason::Leaving
+        });
     }
 
     fn join(&mut self) {
         use BrokerGroupCloseReason::{Joining, New};
         let closed = self.cluster.broker.closed.clone();
-        let (joining, mut established): (Vec<i32>, Vec<i32>) = (self.observed.groups())
+        let (mut joining, mut established): (Vec<i32>, Vec<i32>) = (self.observed.groups())
             .partition(|group| matches!(closed.get(group), Some(New | Joining)));
         if established.is_empty() {
             established.extend(joining.iter().filter(|group| closed[group] == Joining));
         }
-        let wanted = self.wanted;
-        for group in joining.into_iter().filter(|group| *group < wanted) {
+        joining.retain(|group| self.wanted.contains(group));
+        for group in joining {
             let others = self.masters_of(established.iter().copied());
             match (self.master_of(group), others) {
                 (Ok((to, own)), Ok(others)) => {
@@ -445,7 +463,7 @@ impl ScalingPlanner<'_> {
             return;
         }
         // The next look does the rest if a master does not answer.
-        let Ok(all) = self.masters_of(0..self.wanted) else {
+        let Ok(all) = self.masters_of(self.wanted.iter().copied()) else {
             return;
         };
         for topic in topics {
@@ -504,7 +522,7 @@ impl ScalingPlanner<'_> {
         let name = self.name(group);
         let own = self.master_of(group);
         let inventories = own.and_then(|own| {
-            let stay = self.masters_of(0..self.wanted)?;
+            let stay = self.masters_of(self.wanted.iter().copied())?;
             if stay.is_empty() {
                 Err("no other group answers".to_owned())
             } else {
@@ -548,8 +566,7 @@ impl ScalingPlanner<'_> {
                 return;
             }
         };
-        let staying = self.wanted;
-        let closes = self.check(GatedStep::CloseGroup { group, staying });
+        let closes = self.check(GatedStep::CloseGroup(group));
         // The keys of a closed group have moved already.
         let moves = (!is_closed).then(|| self.check(GatedStep::MoveQueues(group)));
         let blockers = [closes.clone().err(), moves.and_then(Result::err)];
@@ -612,7 +629,7 @@ impl ScalingPlanner<'_> {
     fn remove(&mut self, group: i32, is_closed: bool, scale_in: &mut ScaleInProgress) {
         if is_closed && retention::is_released(self.cluster, self.observed, group) {
             self.cluster.broker.closed.remove(&group);
-            self.cluster.broker.groups = group;
+            self.cluster.broker.groups.remove(&group);
         } else {
             if !is_closed {
                 (self.cluster.broker.closed).insert(group, BrokerGroupCloseReason::Leaving);

@@ -34,7 +34,7 @@ pub fn required_send_checks<'a>(
                 .is_some_and(|(file, running)| config_hash(file.as_bytes()) != *running)
     };
     let is_removed = |(group, pod): (i32, &ObservedPod)| {
-        group >= cluster.broker.groups
+        !cluster.broker.desired_groups.contains(&group)
             || names::ordinal_of(&pod.name) >= Some(cluster.broker.replicas_per_group)
     };
     let name_servers = observed.records.get(&names::name_server(&cluster.name));

@@ -60,7 +60,7 @@ pub(super) fn build_effective(
             continue;
         }
         let pending = Some(fingerprint(cluster, new));
-        if new.spec_hash != old.spec_hash && live.pending_update != pending {
+        if !new.has_same_spec(old) && live.pending_update != pending {
             continue;
         }
         set.spec.get_or_insert_default().template = old.template.clone();
@@ -68,6 +68,7 @@ pub(super) fn build_effective(
         built.pending_update = pending;
         built.applied = AppliedPodSettings {
             spec_hash: new.spec_hash.clone(),
+            pool_settings: new.pool_settings.clone(),
             config_hashes: hashes,
             ..old.clone()
         };

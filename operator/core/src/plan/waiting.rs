@@ -26,6 +26,8 @@ pub enum WaitReason {
     SendCheck,
     /// Failover is being turned on or off.
     Failover,
+    /// A group cannot begin to replace its volumes yet.
+    StorageClass,
     /// A new group does not have all topics yet.
     ScaleOut,
     /// A broker is fenced when another one can take its messages.
@@ -54,6 +56,7 @@ impl WaitReason {
             Self::PodsNotReady => "PodsNotReady",
             Self::SendCheck => "SendCheck",
             Self::Failover => "Failover",
+            Self::StorageClass => "StorageClass",
             Self::ScaleOut => "ScaleOut",
             Self::Fence => "Fence",
             Self::Secret => "Secret",
@@ -99,7 +102,7 @@ impl Waits {
 
     /// The sentence of the first reason.
     pub fn message(&self) -> Option<&str> {
-        self.0.values().next().map(String::as_str)
+        self.first().map(|(_, message)| message)
     }
 }
 

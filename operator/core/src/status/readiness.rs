@@ -124,7 +124,10 @@ impl ReadinessInput<'_> {
 
     fn follows_source(&self) -> bool {
         let broker = &self.plan.cluster.broker;
-        (0..broker.groups).any(|group| broker.follows_source(group))
+        broker
+            .groups
+            .keys()
+            .any(|group| broker.follows_source(*group))
     }
 
     fn is_in_time(&self) -> bool {

@@ -152,7 +152,7 @@ fn the_production_example_survives_each_of_three_nodes() {
     let (broker, first) = (&cluster.broker, |n: i32| {
         &"abc"[..usize::try_from(n).unwrap()]
     });
-    let groups = vec![first(broker.replicas_per_group); usize::try_from(broker.groups).unwrap()];
+    let groups = vec![first(broker.replicas_per_group); broker.groups.len()];
     let status = placed(first(cluster.name_server.replicas), &groups);
     for lost in "abc".chars() {
         let prediction = predict(&cluster, &status, &node(lost));

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{SpecFieldErrors, ValidatedBrokerSpec, check_rocketmq_name};
 use crate::api::{BrokerSpec, ClusterMode, MigrationSpec, RocketClusterSpec};
+use crate::names::group_name;
 
 /// Added to the ordinal of a slave while the old cluster has slaves with the small ids.
 const SLAVE_ID_OFFSET: i64 = 100;
@@ -74,17 +75,10 @@ impl ValidatedBrokerSpec {
     }
 }
 
-fn group_name(listed: &[String], prefix: &str, group: i32) -> String {
-    let listed = usize::try_from(group).ok().and_then(|at| listed.get(at));
-    listed
-        .cloned()
-        .unwrap_or_else(|| crate::names::broker_name(prefix, group))
-}
-
 /// Returns the names of the groups.
 fn check_names(
     broker: &BrokerSpec,
-    groups: i32,
+    groups: &BTreeSet<i32>,
     problems: &mut SpecFieldErrors,
 ) -> BTreeSet<String> {
     const PATH: &str = "spec.broker.names";
@@ -92,16 +86,19 @@ fn check_names(
         check_rocketmq_name(PATH, name, problems);
     }
     let mut all = BTreeSet::new();
-    for group in 0..groups.min(crate::api::MAX_GROUPS) {
-        let name = group_name(&broker.names, &broker.name_prefix, group);
-        if let Some(twice) = all.replace(name) {
+    for group in groups {
+        if let Some(twice) = all.replace(broker.group_name(*group)) {
             problems.add(PATH, format!("two groups would have the name {twice}"));
         }
     }
     all
 }
 
-pub(super) fn check(spec: &RocketClusterSpec, groups: i32, problems: &mut SpecFieldErrors) {
+pub(super) fn check(
+    spec: &RocketClusterSpec,
+    groups: &BTreeSet<i32>,
+    problems: &mut SpecFieldErrors,
+) {
     const PATH: &str = "spec.bootstrap.migration";
     let broker = &spec.broker;
     let names = check_names(broker, groups, problems);

@@ -8,6 +8,7 @@ use kube::core::cel::Validator;
 use serde_json::json;
 
 use super::*;
+use crate::api::MAX_GROUPS;
 
 fn cluster(spec: Value) -> RocketCluster {
     named("demo", spec)
@@ -438,7 +439,7 @@ fn defaults_come_from_the_mode_and_the_installation() {
     assert_eq!(
         (
             got.name_server.replicas,
-            got.broker.groups,
+            got.broker.groups.len(),
             got.broker.replicas_per_group
         ),
         (2, 2, 1)
@@ -453,7 +454,7 @@ fn defaults_come_from_the_mode_and_the_installation() {
     assert_eq!(
         (
             got.name_server.replicas,
-            got.broker.groups,
+            got.broker.groups.len(),
             got.broker.shutdown_drain_ms
         ),
         (1, 1, 0)

@@ -83,8 +83,11 @@ pub(super) async fn has_kept_volumes(
         .list_metadata(&ListParams::default().labels(&of_cluster))
         .await;
     let claims = claims.during(|| "list persistentvolumeclaims".to_owned())?;
-    let groups = cluster.status.as_ref().map_or(0, |s| s.broker_groups.len());
-    let is_removed = |group: i32| usize::try_from(group).is_ok_and(|group| group >= groups);
+    let is_removed = |group: i32| {
+        let name = cluster.spec.broker.group_name(group);
+        let mut groups = cluster.status.iter().flat_map(|s| &s.broker_groups);
+        groups.all(|row| row.name != name)
+    };
     Ok((claims.items.iter())
         .any(|claim| names::group_of(&claim.name_any()).is_some_and(is_removed)))
 }

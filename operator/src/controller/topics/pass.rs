@@ -334,9 +334,8 @@ async fn read_brokers(
     let mut brokers = future::join_all(read).await;
     // After a failed reconcile, the status has the new generation and the old groups.
     let is_outdated = status.observed_generation != cluster.metadata.generation
-        || (cluster.spec.broker.groups).is_some_and(|groups| {
-            usize::try_from(groups).is_ok_and(|groups| groups > status.broker_groups.len())
-        });
+        || (cluster.spec.broker.explicit_group_names().iter())
+            .any(|name| !masters.contains_key(name.as_str()));
     for broker in &mut brokers {
         broker.is_outdated = is_outdated;
         broker.leaves = (status.scale_in.as_ref()).is_some_and(|row| row.group == broker.name);

@@ -53,7 +53,9 @@ fn probes_suffice(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) ->
         && !cluster.failover.is_wanted()
         && cluster.broker.migration.is_none()
         && recorded_controllers(&cluster.name, observed).is_none()
-        && observed.groups().all(|group| group < cluster.broker.groups)
+        && observed
+            .groups()
+            .all(|group| cluster.broker.desired_groups.contains(&group))
         && observed.pods.iter().all(|p| p.ready && !p.terminating)
 }
 
@@ -166,9 +168,11 @@ impl LocalClusterSupervisor {
     fn restore_groups(&mut self, cluster: &ValidatedClusterSpec) -> Result<()> {
         if let Some(groups) = self.directory.groups()? {
             let mut last = cluster.clone();
-            last.broker.groups = i32::try_from(groups.len())?;
-            last.broker.closed = (0..)
-                .zip(groups)
+            let pools = groups
+                .keys()
+                .map(|group| (*group, cluster.broker.pool(*group)));
+            last.broker.groups = pools.collect();
+            last.broker.closed = (groups.into_iter())
                 .filter_map(|(group, reason)| Some((group, reason?)))
                 .collect();
             last.failover = self.directory.failover()?;
@@ -330,8 +334,9 @@ impl LocalClusterSupervisor {
         {
             return Ok(false);
         }
-        let groups = (0..broker.groups).map(|group| broker.closed.get(&group).copied());
-        directory.write_groups(&Vec::from_iter(groups))?;
+        let groups =
+            (broker.groups.keys()).map(|group| (*group, broker.closed.get(group).copied()));
+        directory.write_groups(&BTreeMap::from_iter(groups))?;
         directory.write_failover(&plan.cluster.failover)?;
         directory.write_migration(broker.migration.as_ref())?;
         directory.write_addresses(&addresses)?;

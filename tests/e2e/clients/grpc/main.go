@@ -1,5 +1,5 @@
 // Sends messages with the 5.x client for Go and receives them again. It has the client's default settings but for a timeout, so it uses TLS.
-// Arguments: ENDPOINT TOPIC COUNT. The last line of its output has the numbers.
+// Arguments: ENDPOINT TOPIC COUNT [plain]; plain turns TLS off. The last line of its output has the numbers.
 package main
 
 import (
@@ -66,6 +66,7 @@ func exchange(endpoint, topic string, count int) error {
 }
 
 func main() {
+	rmq.EnableSsl = len(os.Args) < 5
 	count, err := strconv.Atoi(os.Args[3])
 	if err == nil {
 		err = exchange(os.Args[1], os.Args[2], count)

@@ -9,13 +9,20 @@ import java.util.concurrent.ConcurrentSkipListMap;
 import java.util.concurrent.atomic.AtomicInteger;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.listener.ConsumeConcurrentlyStatus;
+import org.apache.rocketmq.client.consumer.listener.ConsumeOrderlyStatus;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerConcurrently;
+import org.apache.rocketmq.client.consumer.listener.MessageListenerOrderly;
 import org.apache.rocketmq.client.producer.DefaultMQProducer;
+import org.apache.rocketmq.client.producer.LocalTransactionState;
 import org.apache.rocketmq.client.producer.SendResult;
 import org.apache.rocketmq.client.producer.SendStatus;
+import org.apache.rocketmq.client.producer.TransactionListener;
+import org.apache.rocketmq.client.producer.TransactionMQProducer;
+import org.apache.rocketmq.client.producer.selector.SelectMessageQueueByHash;
 import org.apache.rocketmq.client.consumer.rebalance.AllocateMessageQueueAveragely;
 import org.apache.rocketmq.common.consumer.ConsumeFromWhere;
 import org.apache.rocketmq.common.message.Message;
+import org.apache.rocketmq.common.message.MessageAccessor;
 import org.apache.rocketmq.common.message.MessageExt;
 import org.apache.rocketmq.remoting.RPCHook;
 
@@ -28,6 +35,8 @@ import org.apache.rocketmq.remoting.RPCHook;
  *   consume NAMESRV TOPIC COUNT   a new group, from the first offset, until COUNT different ones have come
  *   refused NAMESRV TOPIC 1       sends one message, which the broker must refuse, and prints why
  *
+ * -Drocketcluster.type is fifo (messages have keys, and must be consumed in the order of each), timer (they are due after 5 s), or transaction (every
+ * second one stays open until the broker asks).
  * -Drocketcluster.accessKey and .secretKey sign the requests; only 5.3.3 has the class for it among its own libraries.
  * Also counted: duplicates, messages that stand in their queue before an earlier one, places of a queue that held two different messages, sends that
  * failed although the client tried again by itself, and the longest time between two acknowledgements.
@@ -39,6 +48,11 @@ public class Client {
     static final long PATIENCE_NANOS = 300 * 1_000_000_000L;
     /** The interval in which routes are asked for. */
     static final int POLL_MS = Integer.getInteger("rocketcluster.pollMs", 1000);
+    static final String TYPE = System.getProperty("rocketcluster.type", "normal");
+    static final int KEYS = 16;
+    /** Per key: the highest number that was consumed. */
+    static final Map<Integer, Integer> highestOfKey = new ConcurrentHashMap<>();
+    static final AtomicInteger overtaken = new AtomicInteger();
     static volatile long lastReceived = System.nanoTime();
     static final Set<String> acked = ConcurrentHashMap.newKeySet();
     static final Set<String> received = ConcurrentHashMap.newKeySet();
@@ -148,7 +162,8 @@ public class Client {
     }
 
     static DefaultMQProducer producer(int timeoutMs) throws Exception {
-        DefaultMQProducer producer = new DefaultMQProducer("p-" + UUID.randomUUID(), hook());
+        String group = "p-" + UUID.randomUUID();
+        DefaultMQProducer producer = TYPE.equals("transaction") ? transactionProducer(group) : new DefaultMQProducer(group, hook());
         producer.setNamesrvAddr(namesrv);
         producer.setInstanceName("producer");
         producer.setPollNameServerInterval(POLL_MS);
@@ -156,6 +171,20 @@ public class Client {
         producer.setMqClientApiTimeout(timeoutMs);
         producer.setRetryTimesWhenSendFailed(3);
         producer.start();
+        return producer;
+    }
+
+    static DefaultMQProducer transactionProducer(String group) throws Exception {
+        TransactionMQProducer producer = new TransactionMQProducer(group, hook());
+        producer.setTransactionListener(new TransactionListener() {
+            public LocalTransactionState executeLocalTransaction(Message message, Object number) {
+                return (Integer) number % 2 == 0 ? LocalTransactionState.COMMIT_MESSAGE : LocalTransactionState.UNKNOW;
+            }
+
+            public LocalTransactionState checkLocalTransaction(MessageExt message) {
+                return LocalTransactionState.COMMIT_MESSAGE;
+            }
+        });
         return producer;
     }
 
@@ -180,31 +209,55 @@ public class Client {
         consumer.setPollNameServerInterval(POLL_MS);
         consumer.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET);
         consumer.subscribe(topic, "*");
-        consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
-            for (MessageExt m : messages) {
-                String body = new String(m.getBody(), StandardCharsets.UTF_8);
-                if (!received.add(body)) duplicates.incrementAndGet();
-                lastReceived = System.nanoTime();
-                // The same place read twice, from the master or from a slave, holds the same message for ever.
-                String before = queues.computeIfAbsent(m.getBrokerName() + " " + m.getQueueId(), q -> new ConcurrentSkipListMap<>())
-                    .put(m.getQueueOffset(), body);
-                if (before != null && !before.equals(body)) {
-                    rewritten.incrementAndGet();
-                    System.err.println(m.getBrokerName() + " " + m.getQueueId() + ": " + m.getQueueOffset() + " was " + before + ", is " + body);
-                }
-            }
-            return ConsumeConcurrentlyStatus.CONSUME_SUCCESS;
-        });
+        if (TYPE.equals("fifo")) {
+            consumer.registerMessageListener((MessageListenerOrderly) (messages, context) -> {
+                messages.forEach(Client::receive);
+                return ConsumeOrderlyStatus.SUCCESS;
+            });
+        } else {
+            consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
+                messages.forEach(Client::receive);
+                return ConsumeConcurrentlyStatus.CONSUME_SUCCESS;
+            });
+        }
         consumer.start();
+    }
+
+    static int number(String body) {
+        return Integer.parseInt(body.substring(body.lastIndexOf('-') + 1));
+    }
+
+    static void receive(MessageExt m) {
+        String body = new String(m.getBody(), StandardCharsets.UTF_8);
+        if (!received.add(body)) duplicates.incrementAndGet();
+        else if (TYPE.equals("fifo") && highestOfKey.merge(number(body) % KEYS, number(body), Math::max) > number(body)) {
+            overtaken.incrementAndGet();
+            System.err.println(body + " comes after a later message of its key");
+        }
+        lastReceived = System.nanoTime();
+        // The same place read twice, from the master or from a slave, holds the same message for ever.
+        String before = queues.computeIfAbsent(m.getBrokerName() + " " + m.getQueueId(), q -> new ConcurrentSkipListMap<>())
+            .put(m.getQueueOffset(), body);
+        if (before != null && !before.equals(body)) {
+            rewritten.incrementAndGet();
+            System.err.println(m.getBrokerName() + " " + m.getQueueId() + ": " + m.getQueueOffset() + " was " + before + ", is " + body);
+        }
     }
 
     /** One new message, again and again until it is acknowledged. */
     static void send(DefaultMQProducer producer) throws Exception {
-        String body = topic + "-" + run + "-" + sent++;
+        int number = sent++;
+        String body = topic + "-" + run + "-" + number;
         long began = System.nanoTime();
         while (true) {
             try {
-                SendResult result = producer.send(new Message(topic, "e2e", body, body.getBytes(StandardCharsets.UTF_8)));
+                Message message = new Message(topic, "e2e", body, body.getBytes(StandardCharsets.UTF_8));
+                if (TYPE.equals("timer")) MessageAccessor.putProperty(message, "TIMER_DELAY_SEC", "5");
+                SendResult result = switch (TYPE) {
+                    case "fifo" -> producer.send(message, new SelectMessageQueueByHash(), number % KEYS);
+                    case "transaction" -> producer.sendMessageInTransaction(message, number);
+                    default -> producer.send(message);
+                };
                 if (result.getSendStatus() == SendStatus.SEND_OK) break;
                 System.err.println("send: " + result);
             } catch (org.apache.rocketmq.client.exception.MQClientException | org.apache.rocketmq.remoting.exception.RemotingException
@@ -232,6 +285,7 @@ public class Client {
      * answer in time was repeated, and its first copy may come late.
      */
     static int disordered() {
+        if (!TYPE.equals("normal")) return overtaken.get(); // timers and transactions have no order
         // Messages arrive meanwhile: both passes look at the same ones.
         List<List<String>> seen = queues.values().stream().map(queue -> List.copyOf(queue.values())).toList();
         Map<String, Integer> copies = new java.util.HashMap<>();
@@ -241,7 +295,7 @@ public class Client {
             int highest = -1;
             for (String body : queue) {
                 if (!body.contains(run) || copies.get(body) > 1) continue;
-                int number = Integer.parseInt(body.substring(body.lastIndexOf('-') + 1));
+                int number = number(body);
                 if (number < highest) count++;
                 highest = Math.max(highest, number);
             }

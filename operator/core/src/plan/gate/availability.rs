@@ -60,7 +60,7 @@ impl SafetyGate<'_> {
             }
         };
         let all = (self.sends).get_or_init(|| self.groups().iter().map(state).collect());
-        (0..).zip(all.iter().copied())
+        (self.cluster.broker.groups.keys().copied()).zip(all.iter().copied())
     }
 
     /// The groups in this state.
@@ -85,8 +85,11 @@ impl SafetyGate<'_> {
     }
 
     /// A group that will take messages later, if `group` has queues that no other replaces now.
+    /// Groups of the spec come first.
     fn awaited_group(&self, group: i32) -> Option<i32> {
-        let pending = (self.groups_in(GroupSendState::Pending)).find(|other| *other != group)?;
+        let others = (self.groups_in(GroupSendState::Pending)).filter(|other| *other != group);
+        let pending =
+            others.min_by_key(|other| !self.cluster.broker.desired_groups.contains(other))?;
         let is_replaced = self.writable_topics(group).is_some_and(|mut topics| {
             self.groups_in(GroupSendState::Writable).any(|g| g != group)
                 && topics.all(|topic| self.others_with(topic, group).next().is_some())
@@ -202,17 +205,24 @@ impl SafetyGate<'_> {
         StepRisk::LastWritableQueue.waits(format!("{pod} stops taking messages when {until}"))
     }
 
-    pub(super) fn close_keeps_queues(&self, group: i32, staying: i32) -> Result<(), StepBlocker> {
+    pub(super) fn close_keeps_queues(&self, group: i32) -> Result<(), StepBlocker> {
+        let staying = &self.cluster.broker.desired_groups;
         if !may_take_messages(self.cluster, group) {
             return Ok(());
         }
-        if !(0..staying).any(|other| may_take_messages(self.cluster, other)) {
+        if !staying
+            .iter()
+            .any(|other| may_take_messages(self.cluster, *other))
+        {
             return StepRisk::LastWritableQueue.refuses(
                 "all groups that stay are fenced, so no writable queue would be left".to_owned(),
-                "take a broker out of spec.broker.fenced, or raise spec.broker.groups again",
+                "take a broker out of spec.broker.fenced, or add the group to the spec again",
             );
         }
-        match self.awaited_group(group).filter(|other| *other < staying) {
+        match self
+            .awaited_group(group)
+            .filter(|other| staying.contains(other))
+        {
             Some(other) => StepRisk::LastWritableQueue
                 .waits(format!("{} takes no messages yet", self.name(other))),
             None => Ok(()),
@@ -225,8 +235,8 @@ impl SafetyGate<'_> {
             return Ok(());
         }
         let known = self.inventories();
-        if let Some(silent) = (0..self.cluster.broker.groups).find(|g| !known.contains_key(g)) {
-            return StepRisk::LastWritableQueue.waits(self.no_answer(silent));
+        if let Some(silent) = (self.cluster.broker.groups.keys()).find(|g| !known.contains_key(g)) {
+            return StepRisk::LastWritableQueue.waits(self.no_answer(*silent));
         }
         let is_last = |topic: &&String| {
             let mut others = self.others_with(topic, group).peekable();

@@ -11,8 +11,8 @@ use crate::plan::scaling::lost::{self, LostBrokerGroupEntry, MIN_ABSENCE_SECONDS
 use crate::plan::scaling::{recorded_close_reason, remaining_backlog};
 use crate::plan::update::build_effective;
 use crate::plan::{
-    DesiredPod, ObservedPod, PodAvailability, check_healthy, desired_pods, outdated,
-    target_revision,
+    DesiredPod, ObservedPod, PodAvailability, check_healthy, claim_class, desired_pods, failover,
+    outdated, target_revision,
 };
 use crate::validate::{BrokerGroupCloseReason, FailoverStage};
 
@@ -187,12 +187,41 @@ impl SafetyGate<'_> {
         wanted: &DesiredPod,
         pod: &ObservedPod,
     ) -> Result<(), StepBlocker> {
-        self.has_other_copies(wanted, pod)?;
+        self.has_other_copies(wanted, pod, false)?;
+        self.keeps_quorum(wanted, pod)
+    }
+
+    /// The same once a master has handed over, and the next claim gets the class of its pool.
+    pub(super) fn can_replace_volume(
+        &self,
+        wanted: &DesiredPod,
+        pod: &ObservedPod,
+    ) -> Result<(), StepBlocker> {
+        let (cluster, observed, set) = (self.cluster, self.observed, &wanted.stateful_set);
+        let templates = (observed.stateful_set(set))
+            .and_then(|set| set.spec.as_ref()?.volume_claim_templates.as_deref());
+        let pool = cluster.broker.pool(wanted.group);
+        if templates.map(claim_class) != Some(pool.storage_class_name.as_ref()) {
+            return StepRisk::LastCopy.waits(format!("{set} gets another claim template"));
+        }
+        if observed.has_unbound_claim(&pod.name) {
+            return Ok(());
+        }
+        let hands_over = cluster.elects_master(wanted.group)
+            && (self.group(wanted.group))
+                .is_some_and(|group| failover::successor(cluster, observed, group).is_some());
+        self.has_other_copies(wanted, pod, hands_over)?;
         self.keeps_quorum(wanted, pod)
     }
 
     /// All other brokers of the group are healthy and have every message, on volumes that stay.
-    fn has_other_copies(&self, wanted: &DesiredPod, pod: &ObservedPod) -> Result<(), StepBlocker> {
+    /// `hands_over`: the pod may be the master, because another one takes its role first.
+    fn has_other_copies(
+        &self,
+        wanted: &DesiredPod,
+        pod: &ObservedPod,
+        hands_over: bool,
+    ) -> Result<(), StepBlocker> {
         let (observed, risk) = (self.observed, StepRisk::LastCopy);
         let group = self.group(wanted.group);
         let Some(group) = group.filter(|_| wanted.component == ClusterComponent::Broker) else {
@@ -202,7 +231,7 @@ impl SafetyGate<'_> {
         if group.brokers.len() < 2 {
             return risk.waits(format!("it has the only copy of the messages of {name}"));
         }
-        let standing = group.broker(wanted.ordinal);
+        let standing = group.broker(wanted.ordinal).filter(|_| !hands_over);
         if standing.is_some_and(|broker| broker.role == Some(BrokerStatusRole::Master)) {
             return risk.waits(match group.elected {
                 Some(_) => format!(

@@ -116,7 +116,7 @@ fn a_rollback_keeps_sizes_and_the_keys_that_running_brokers_take() {
         Vec::from_iter(plan.cluster.broker.config.keys()),
         ["fileReservedTime"]
     );
-    assert_eq!(plan.cluster.broker.groups, 3);
+    assert_eq!(plan.cluster.broker.groups.len(), 3);
     assert_eq!(plan.restarts()[0].pod, "demo-broker-2-0");
 }
 

@@ -81,21 +81,20 @@ pub(in crate::plan) fn absent_since(
         .then(|| recorded().unwrap_or(observed.now))
 }
 
-/// Records both facts for the next reconcile. `wanted` is the number of groups in the spec.
+/// Records both facts for the next reconcile.
 pub(in crate::plan) fn record(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
-    wanted: i32,
     objects: &mut DesiredKubeObjects,
 ) {
-    for group in 0..cluster.broker.groups {
+    for group in cluster.broker.group_numbers() {
         let name = names::broker_group(&cluster.name, group);
         let Some(record) = objects.records.get_mut(&name) else {
             continue;
         };
         record.has_stale_lost_entry =
             entry(cluster, observed, group) == LostBrokerGroupEntry::Stale;
-        if group >= wanted
+        if !cluster.broker.desired_groups.contains(&group)
             && !cluster.hibernated
             && let Some(since) = absent_since(cluster, observed, group)
             && let Some(uid) = observed.stateful_set(&name).and_then(|live| live.uid())

@@ -94,9 +94,9 @@ fn copies(plan: &ReconcilePlan) -> Vec<String> {
         .collect()
 }
 
-fn removal(plan: &ReconcilePlan) -> (ScaleInStep, i32) {
+fn removal(plan: &ReconcilePlan) -> (ScaleInStep, usize) {
     let step = plan.scaling.scale_in.as_ref().unwrap().step;
-    (step, plan.cluster.broker.groups)
+    (step, plan.cluster.broker.groups.len())
 }
 
 fn permission(plan: &ReconcilePlan, pod: &str) -> bool {
@@ -313,7 +313,7 @@ fn a_larger_number_opens_a_group_again_and_a_hibernated_or_paused_cluster_keeps_
         let still = cluster(json!({"mode": "multi-master", "broker": {"groups": 1}, field: true}));
         let next = plan(&still, &seen);
         assert_eq!(
-            (next.cluster.broker.groups, &next.scaling),
+            (next.cluster.broker.groups.len(), &next.scaling),
             (3, &ScalingPlan::default())
         );
         assert!(!permission(&next, "demo-broker-2-0"), "{field}");

@@ -15,7 +15,7 @@ fn outdated_fleet(
     let mut observed = with_replication(&cluster);
     new_image(&mut observed);
     observed.rolls = true;
-    let groups = 0..cluster.broker.groups;
+    let groups = cluster.broker.group_numbers().into_iter();
     for (group, master) in groups.map(|group| (group, master_of(&cluster, group))) {
         let here = topics.iter().filter(|(_, groups)| groups.contains(&group));
         let inventory = BrokerMetadataInventory {

@@ -12,7 +12,7 @@ const STEPS: usize = 8;
 
 /// Lets something happen to a cluster at rest, which then has to come to rest again. `patch` is
 /// merged into a small spec of this mode.
-fn play(mode: &str, patch: Value, accident: impl AsyncFnOnce(&mut History) -> Checked) {
+pub(super) fn play(mode: &str, patch: Value, accident: impl AsyncFnOnce(&mut History) -> Checked) {
     let storage = json!({"size": "1Gi"});
     let mut spec = json!({"mode": mode, "nameServer": {"replicas": 1, "storage": storage},
         "broker": {"groups": 1, "storage": storage}});
@@ -27,14 +27,14 @@ fn play(mode: &str, patch: Value, accident: impl AsyncFnOnce(&mut History) -> Ch
 }
 
 impl History {
-    async fn wait(&mut self) -> Checked {
+    pub(super) async fn wait(&mut self) -> Checked {
         for _ in 0..STEPS {
             self.step(STEP_TIME).await?;
         }
         Ok(())
     }
 
-    async fn change(&mut self, path: &str, value: Value) -> Checked {
+    pub(super) async fn change(&mut self, path: &str, value: Value) -> Checked {
         self.edit_spec(path, value);
         self.wait().await
     }
@@ -69,6 +69,21 @@ fn a_group_that_a_quota_has_kept_from_running_goes_at_once() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn a_group_that_never_opened_goes_when_the_number_is_left_out() {
+    play(
+        "multi-master",
+        json!({"broker": {"groups": 2}}),
+        async |history| {
+            history.happen(LimitPods).await?;
+            history.change("broker.groups", json!(3)).await?;
+            history.change("broker.groups", Value::Null).await?;
+            assert!(history.fake.get("statefulsets", "demo-broker-2").is_none());
+            history.change("broker.groups", json!(2)).await
+        },
+    );
 }
 
 #[test]

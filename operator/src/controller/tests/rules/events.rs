@@ -108,6 +108,16 @@ pub(super) const THEMES: &[HistoryTheme] = &[
         fields: &["broker.replicasPerGroup", "hibernated"],
         events: &[ChangeCluster, RevertCluster, ScaleByHand, LimitPods, DeleteAnything],
     },
+    HistoryTheme {
+        start: r#"{"mode": "multi-master", "broker": {"groups": 2}}"#,
+        fields: &["broker.pools", "broker.pools", "broker.groups", "broker.storage.whenScaled"],
+        events: &[ChangeCluster, ChangeCluster, RevertCluster, Backlog, LimitPods, RecreateCluster, DeleteAnything, KillOperator],
+    },
+    HistoryTheme {
+        start: r#"{"mode": "dledger"}"#,
+        fields: &["broker.pools", "broker.pools", "broker.pools", "hibernated", "image.tag"],
+        events: &[ChangeCluster, ChangeCluster, RevertCluster, KillOperator, DeletePod, LoseNode, DeleteClaim, DeleteAnything],
+    },
 ];
 
 /// The objects that may exist beside the cluster: plural, kind and name.
@@ -337,7 +347,7 @@ impl History {
         unread.len() < before
     }
 
-    fn brokers(&self) -> Vec<String> {
+    pub(super) fn brokers(&self) -> Vec<String> {
         let mut pods = self.fake.names("pods");
         pods.retain(|pod| operator_core::names::group_of(pod).is_some());
         pods

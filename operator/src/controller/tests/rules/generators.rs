@@ -10,6 +10,9 @@ use serde_json::{Value, json};
 
 use crate::fixtures::chaos::Rng;
 
+/// The highest number of a broker group that is drawn.
+pub(super) const MAX_GROUP: i64 = 5;
+
 type FieldGenerators = &'static [(&'static str, &'static str)];
 
 #[rustfmt::skip]
@@ -60,6 +63,13 @@ const CLUSTER: FieldGenerators = &[
     ("nameServer.replicas", "[1, 2, 3]"),
     ("nameServer.config", r#"[null, {"orderMessageEnable": true}]"#),
     ("broker.groups", "[1, 2, 3]"),
+    // One pool always has `broker.groups`, and no group has a number above `MAX_GROUP`.
+    ("broker.pools", r#"[null, [{"name": "standard", "resources": {"limits": {"memory": "2Gi"}}}],
+        [{"name": "moved", "storage": {"storageClassName": "ssd"}, "pod": {"nodeSelector": {"disk": "ssd"}}}],
+        [{"name": "standard"}, {"name": "large", "firstGroup": 3, "groups": 1, "storage": {"size": "3Gi", "storageClassName": "ssd"},
+            "pod": {"nodeSelector": {"disk": "ssd"}, "tolerations": [{"operator": "Exists"}]}}],
+        [{"name": "standard", "groups": 0}, {"name": "large", "firstGroup": 3, "storage": {"size": "3Gi", "storageClassName": "ssd"}}],
+        [{"name": "large", "firstGroup": 3, "storage": {"size": "3Gi"}, "pod": {"affinity": {"nodeAffinity": {}}}}]]"#),
     ("broker.replicasPerGroup", "[null, 2, 3, 5]"),
     ("broker.failover", r#"[null, {}, {"dataDurability": "Preferred"}]"#),
     ("broker.fenced", r#"[null, ["demo-broker-0-0"], ["demo-broker-1-0"]]"#),

@@ -13,6 +13,7 @@ mod accidents;
 mod events;
 mod generators;
 mod oracle;
+mod pools;
 mod remedies;
 mod topic_scenarios;
 

@@ -9,6 +9,7 @@ use operator_core::validate::size_bytes;
 
 use self::SafetyRule::*;
 use super::events::validated;
+use super::generators::MAX_GROUP;
 use super::*;
 use crate::controller::secrets::contents;
 
@@ -184,6 +185,30 @@ fn set_of(pod: &str) -> &str {
     pod.rsplit_once('-').unwrap().0
 }
 
+/// The pool that a spec has for this group; an empty object if it has the group without pools.
+pub(super) fn pool_of(spec: &Value, set: &str) -> Option<Value> {
+    let group: i64 = set.rsplit_once('-')?.1.parse().ok()?;
+    let pools = spec["broker"]["pools"].as_array().cloned();
+    (pools.unwrap_or_else(|| vec![json!({})]).into_iter()).find(|pool| {
+        let first = pool["firstGroup"].as_i64().unwrap_or(0);
+        let groups = pool["groups"]
+            .as_i64()
+            .or(spec["broker"]["groups"].as_i64());
+        (first..first + groups.unwrap_or(0)).contains(&group)
+    })
+}
+
+/// A field of `storage` as the spec has it for the volume of this pod.
+fn storage_of(spec: &Value, pod: &str, field: &str) -> Value {
+    let of = if pod.contains("-broker-") {
+        "broker"
+    } else {
+        "nameServer"
+    };
+    let own = pool_of(spec, set_of(pod)).and_then(|pool| pool["storage"].get(field).cloned());
+    own.unwrap_or_else(|| spec[of]["storage"][field].clone())
+}
+
 fn image_of(pod: &Value) -> String {
     let image = pod["spec"]["containers"][0]["image"].as_str();
     image.unwrap().to_owned()
@@ -271,9 +296,8 @@ impl History {
 
     /// Whether the spec wants this group to take sends.
     fn is_wanted_open(&self, set: &str) -> bool {
-        let broker = &self.spec()["broker"];
-        let group: i64 = set.rsplit_once('-').unwrap().1.parse().unwrap();
-        Some(group) < broker["groups"].as_i64() && !names(&broker["fenced"], &format!("{set}-0"))
+        let spec = self.spec();
+        pool_of(&spec, set).is_some() && !names(&spec["broker"]["fenced"], &format!("{set}-0"))
     }
 
     pub(super) fn check_cluster_step(
@@ -394,7 +418,10 @@ impl History {
         let hash = |file: &str| config_hash(file.as_bytes());
         let has_new_file =
             self.file_of(pod).as_deref().map(hash) != Some(hash(&before.pods[pod].file));
-        if !before.pods[pod].has_reason_to_restart && !has_new_file {
+        let claim = (self.fake).get("persistentvolumeclaims", &format!("data-{pod}"));
+        let class = storage_of(&self.spec(), pod, "storageClassName");
+        let has_other_class = claim.is_some_and(|claim| claim["spec"]["storageClassName"] != class);
+        if !before.pods[pod].has_reason_to_restart && !has_new_file && !has_other_class {
             return NoSurprise.broken(format!("{pod} is restarted for nothing"));
         }
         if before.pods[pod].changes_mode {
@@ -506,7 +533,7 @@ impl History {
             return Ok(());
         }
         let state = self.fake.state();
-        for set in (0..3).map(|group| format!("demo-broker-{group}")) {
+        for set in (0..=MAX_GROUP).map(|group| format!("demo-broker-{group}")) {
             let may_be_given_up = self.any_spec(|spec| {
                 let scale_in = &spec["broker"]["scaleIn"];
                 names(&scale_in["ignoredConsumerGroups"], "billing") || self.is_lost(scale_in, &set)
@@ -533,7 +560,7 @@ impl History {
     /// A group that has none of its former volumes is empty.
     pub(super) fn note_empty_groups(&mut self) {
         let mut state = self.fake.state();
-        for set in (0..3).map(|group| format!("demo-broker-{group}")) {
+        for set in (0..=MAX_GROUP).map(|group| format!("demo-broker-{group}")) {
             let now = state.volumes_of(&set);
             let before = self.model.volumes.insert(set.clone(), now.clone());
             self.model.has_unseen_claims |=
@@ -673,18 +700,17 @@ impl History {
             return Convergence.broken(format!("{set} takes no sends"));
         }
         for pod in facts.pods.keys() {
-            let of = if pod.contains("-broker-") {
-                "broker"
-            } else {
-                "nameServer"
-            };
             let claim = self
                 .fake
                 .get("persistentvolumeclaims", &format!("data-{pod}"))
                 .unwrap();
             let size = |text: &Value| text.as_str().and_then(size_bytes);
-            if size(&claim["status"]["capacity"]["storage"]) < size(&spec[of]["storage"]["size"]) {
+            if size(&claim["status"]["capacity"]["storage"]) < size(&storage_of(&spec, pod, "size"))
+            {
                 return Convergence.broken(format!("the volume of {pod} stays small"));
+            }
+            if claim["spec"]["storageClassName"] != storage_of(&spec, pod, "storageClassName") {
+                return Convergence.broken(format!("the volume of {pod} keeps its class"));
             }
         }
         self.check_hand_made_topic(&facts)?;
@@ -744,20 +770,15 @@ impl History {
 
     /// The Secrets that the brokers' pods refer to.
     pub(super) fn secrets_in_use(&self) -> Vec<String> {
-        let pod = self
-            .fake
-            .get("pods", "demo-broker-0-0")
-            .unwrap()
-            .to_string();
+        let pod = (self.fake.get("pods", &self.brokers()[0]).unwrap()).to_string();
         let mut secrets = self.fake.names("secrets");
         secrets.retain(|name| pod.contains(&format!("\"{name}\"")));
         secrets
     }
 
     pub(super) fn check_secrets_outlive_volumes(&self, secrets: &[String]) -> Checked {
-        let volume = self
-            .fake
-            .get("persistentvolumeclaims", "data-demo-broker-0-0");
+        let claims = self.fake.names("persistentvolumeclaims");
+        let volume = claims.iter().find(|claim| claim.contains("-broker-"));
         match secrets
             .iter()
             .find(|name| self.fake.get("secrets", name).is_none())

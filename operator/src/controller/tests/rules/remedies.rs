@@ -1,5 +1,6 @@
 //! What a person does who reads the condition `Degraded`, and knows nothing else.
 
+use super::oracle::pool_of;
 use super::*;
 use crate::fixtures::bad_changes::OVER_QUOTA;
 
@@ -56,6 +57,14 @@ impl History {
             .any(|text| message.contains(text))
         {
             self.edit_spec(mistake, Value::Null);
+        } else if message.contains("spec.broker.failover")
+            && degraded["reason"] == "StorageClassChangeRefused"
+        {
+            if message.contains("use mode 2m-2s-async") {
+                self.edit_spec("mode", json!("2m-2s-async"));
+            }
+            self.edit_spec("nameServer.replicas", json!(3));
+            self.edit_spec("broker.failover", json!({}));
         } else if message.contains("free the port") {
             self.fake.state().taken_ports.clear();
         } else if message.contains("take a broker out of spec.broker.fenced") {
@@ -80,11 +89,9 @@ impl History {
 
     /// Nobody raises a quota for a group that is not wanted and has never run.
     fn needs_more_quota(&self) -> bool {
-        let groups = self.spec()["broker"]["groups"].as_i64();
-        let is_surplus = |set: &String| {
-            self.model.unused_groups.contains(set)
-                && set.rsplit('-').next().unwrap().parse().ok() >= groups
-        };
+        let spec = self.spec();
+        let is_surplus =
+            |set: &String| self.model.unused_groups.contains(set) && pool_of(&spec, set).is_none();
         let state = self.fake.state();
         state.max_pods.is_some()
             && (state.no_pods.is_empty() || !state.no_pods.keys().all(is_surplus))

@@ -1,0 +1,148 @@
+//! `spec.broker.groups` and `spec.broker.pools`: which broker groups there are, and what each has.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::ResourceRequirements;
+use serde::{Deserialize, Serialize};
+
+use super::{SpecFieldErrors, ValidatedBrokerSpec, check_size};
+use crate::api::{
+    AntiAffinity, ClusterMode, MAX_GROUPS, PoolPlacementSpec, RocketCluster, StorageSpec,
+};
+
+/// What the groups of a pool have instead of the settings of `spec.broker`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct BrokerPool {
+    /// Empty for the one pool of a spec without `pools`.
+    pub name: String,
+    pub first_group: i32,
+    /// `spec.broker.groups` is the number of its groups.
+    pub is_scaled: bool,
+    pub size: Option<String>,
+    /// Its own, or that of `spec.broker.storage`; `None` is the default class.
+    pub storage_class_name: Option<String>,
+    pub pod_settings: PoolPodSettings,
+}
+
+/// The part of a pool that is in the pod template.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PoolPodSettings {
+    pub resources: Option<ResourceRequirements>,
+    pub placement: PoolPlacementSpec,
+}
+
+/// The pools, and the pool of each group.
+pub(super) type PoolLayout = (Vec<Arc<BrokerPool>>, BTreeMap<i32, Arc<BrokerPool>>);
+
+impl ValidatedBrokerSpec {
+    /// The numbers of the groups, in ascending order.
+    pub fn group_numbers(&self) -> Vec<i32> {
+        self.groups.keys().copied().collect()
+    }
+
+    /// The pool of a group. For one that this cluster does not have, it is the pool that would get
+    /// it by growing, or else one without settings of its own.
+    pub fn pool(&self, group: i32) -> Arc<BrokerPool> {
+        let below = || self.pools.iter().filter(|pool| pool.first_group <= group);
+        let own = self.groups.get(&group);
+        let found = own.or_else(|| below().max_by_key(|pool| pool.first_group));
+        found.cloned().unwrap_or_else(|| {
+            Arc::new(BrokerPool {
+                storage_class_name: self.storage.storage_class_name.clone(),
+                ..BrokerPool::default()
+            })
+        })
+    }
+
+    /// Adds a group that exists, whether the spec has it or not.
+    pub fn add_group(&mut self, group: i32) {
+        self.groups.insert(group, self.pool(group));
+    }
+
+    /// The volumes of a group.
+    pub(crate) fn storage_of(&self, group: i32) -> StorageSpec {
+        let pool = self.pool(group);
+        StorageSpec {
+            size: pool.size.as_ref().unwrap_or(&self.storage.size).clone(),
+            storage_class_name: pool.storage_class_name.clone(),
+            ..self.storage.clone()
+        }
+    }
+}
+
+/// The number of groups of the pool that has none of its own.
+fn scaled_groups(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> i32 {
+    const PATH: &str = "spec.broker.groups";
+    let (broker, mode) = (&cluster.spec.broker, cluster.spec.mode);
+    let scaled = broker.pools.iter().filter(|pool| pool.groups.is_none());
+    if !broker.pools.is_empty() && scaled.count() != usize::from(broker.groups.is_some()) {
+        problems.add(
+            PATH,
+            "is the number of groups of the one pool that has none of its own: leave groups out of exactly one pool, or out of spec.broker",
+        );
+    }
+    // A number that was left out is no wish to remove groups.
+    let there = match mode {
+        ClusterMode::SingleMaster => None,
+        _ => cluster.status.as_ref().and_then(|status| status.groups),
+    };
+    let default = mode.default_groups().max(there.unwrap_or(0));
+    let groups = broker.groups.unwrap_or(default);
+    problems.range(PATH, groups, MAX_GROUPS);
+    groups.clamp(1, MAX_GROUPS)
+}
+
+pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> PoolLayout {
+    let broker = &cluster.spec.broker;
+    let scaled = scaled_groups(cluster, problems);
+    let (mut pools, mut groups) = PoolLayout::default();
+    for (at, spec) in broker.pools_or_default().into_iter().enumerate() {
+        let path = format!("spec.broker.pools[{at}]");
+        if pools.iter().any(|other| other.name == spec.name) {
+            problems.add(&path, format!("there is another pool {}", spec.name));
+        }
+        if let Some(size) = &spec.storage.size {
+            check_size(&format!("{path}.storage"), size, problems);
+        }
+        if spec.pod.affinity.is_some() && broker.pod.anti_affinity != AntiAffinity::default() {
+            let sentence = "affinity replaces spec.broker.pod.antiAffinity: set only one of them";
+            problems.add(format!("{path}.pod"), sentence);
+        }
+        let numbers = spec.numbers(scaled);
+        if numbers.start < 0 || numbers.end > MAX_GROUPS {
+            let sentence = format!("the numbers of broker groups are 0 to {}", MAX_GROUPS - 1);
+            problems.add(path, sentence);
+            continue;
+        }
+        if let Some((group, other)) = numbers.clone().find_map(|n| groups.get_key_value(&n)) {
+            let sentence = format!("the pool {} has broker group {group}, too", other.name);
+            problems.add(path, sentence);
+        }
+        let pool = Arc::new(BrokerPool {
+            name: spec.name,
+            first_group: spec.first_group,
+            is_scaled: spec.groups.is_none(),
+            size: spec.storage.size,
+            storage_class_name: (spec.storage.storage_class_name)
+                .or_else(|| broker.storage.storage_class_name.clone()),
+            pod_settings: PoolPodSettings {
+                resources: spec.resources,
+                placement: spec.pod,
+            },
+        });
+        groups.extend(numbers.map(|group| (group, Arc::clone(&pool))));
+        pools.push(pool);
+    }
+    if groups.is_empty() {
+        problems.add("spec.broker.pools", "a cluster needs a broker group");
+    } else if cluster.spec.mode == ClusterMode::SingleMaster && groups.len() > 1 {
+        problems.add(
+            "spec.broker.groups",
+            "single-master has one broker group; use mode multi-master for more",
+        );
+    }
+    (pools, groups)
+}

@@ -1,0 +1,153 @@
+//! Histories about pools that are written by hand, under the same rules.
+
+use super::accidents::play;
+use super::*;
+
+/// The same groups with another class, on other nodes.
+fn moved() -> Value {
+    json!([{"name": "ssd", "storage": {"size": "2Gi", "storageClassName": "ssd"}, "pod": {"nodeSelector": {"disk": "ssd"}}}])
+}
+
+fn with_failover() -> Value {
+    json!({"broker": {"failover": {}}, "nameServer": {"replicas": 3}})
+}
+
+impl History {
+    /// Each broker as `class on disk`: the class of its volume, and the label of its node.
+    fn placements(&self) -> Vec<String> {
+        let text = |value: &Value| value.as_str().unwrap_or("any").to_owned();
+        Vec::from_iter(self.brokers().iter().filter_map(|name| {
+            let claim = (self.fake).get("persistentvolumeclaims", &format!("data-{name}"))?;
+            let disk = text(&self.fake.get("pods", name)?["spec"]["nodeSelector"]["disk"]);
+            Some(format!(
+                "{} on {disk}",
+                text(&claim["spec"]["storageClassName"])
+            ))
+        }))
+    }
+
+    /// Waits for the move. A local volume cannot follow its pod to other nodes.
+    async fn finish_move(&mut self) -> Checked {
+        const MAX_STEPS: usize = 100;
+        for _ in 0..MAX_STEPS {
+            self.step(STEP_TIME).await?;
+            let now = self.placements();
+            assert!(
+                now.iter().all(|own| own != "any on ssd"),
+                "{}",
+                self.log.join("\n")
+            );
+            if self.condition("Ready")["status"] == "True" {
+                assert!(now.iter().all(|own| own == "ssd on ssd"), "{now:?}");
+                return Ok(());
+            }
+        }
+        SafetyRule::Convergence.broken("the move does not end")
+    }
+}
+
+#[test]
+fn a_group_moves_to_another_class_wherever_the_operator_stops() {
+    for (mode, patch) in [("dledger", json!({})), ("2m-2s-sync", with_failover())] {
+        for (call, when) in (1..12).flat_map(|n| [(n, CrashPoint::Before), (n, CrashPoint::After)])
+        {
+            play(mode, patch.clone(), async |history| {
+                history.add_backlog();
+                history.edit_spec("broker.pools", moved());
+                history.fake.crash_after(call, when);
+                history.finish_move().await?;
+                assert!(
+                    history
+                        .fake
+                        .state()
+                        .stores
+                        .unread
+                        .contains_key("demo-broker-0")
+                );
+                Ok(())
+            });
+        }
+    }
+}
+
+#[test]
+fn a_group_keeps_its_pool_until_it_elects_its_master() {
+    play("multi-master", json!({}), async |history| {
+        history.change("broker.pools", moved()).await?;
+        assert_eq!(
+            history.condition("Stalled")["reason"],
+            "StorageClassChangeRefused"
+        );
+        assert_eq!(history.placements(), ["any on any"]);
+        assert!(history.apply_remedy().await);
+        history.finish_move().await
+    });
+    play("dledger", json!({}), async |history| {
+        history.change("hibernated", json!(true)).await?;
+        history.change("broker.pools", moved()).await?;
+        history.edit_spec("hibernated", Value::Null);
+        history.finish_move().await
+    });
+}
+
+#[test]
+fn a_move_that_is_reverted_ends_with_the_old_class() {
+    for steps in 1..12 {
+        play("dledger", json!({}), async |history| {
+            history.edit_spec("broker.pools", moved());
+            for _ in 0..steps {
+                history.step(STEP_TIME).await?;
+            }
+            history.edit_spec("broker.pools", Value::Null);
+            history.come_to_rest().await?;
+            assert_eq!(history.placements(), ["any on any"; 3]);
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_pool_that_is_removed_keeps_its_settings_until_it_is_drained() {
+    let new = json!({"name": "new", "firstGroup": 3});
+    let patch = json!({"broker": {"groups": 2, "pools": moved()}});
+    play("multi-master", patch, async |history| {
+        history.add_backlog();
+        let old = history.fake.get("pods", "demo-broker-0-0");
+        history.change("broker.pools", json!([new])).await?;
+        history.delete("statefulsets", "demo-broker-1");
+        history.wait().await?;
+        assert_eq!(
+            history.placements(),
+            ["ssd on ssd", "ssd on ssd", "any on any", "any on any"]
+        );
+        assert_eq!(history.fake.get("pods", "demo-broker-0-0"), old);
+        history.come_to_rest().await?;
+        assert_eq!(history.brokers(), ["demo-broker-3-0", "demo-broker-4-0"]);
+        let status = history.cluster()["status"].take();
+        assert_eq!(
+            (&status["groups"], &status["brokerGroups"][0]["pool"]),
+            (&json!(2), &json!("new"))
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn a_change_of_one_pool_restarts_only_its_pods_although_an_update_waits() {
+    let pools = |memory: &str| json!([{"name": "a"}, {"name": "b", "firstGroup": 3, "groups": 1, "resources": {"limits": {"memory": memory}}}]);
+    let patch = json!({"broker": {"pools": pools("1Gi")}, "updates": {"policy": "Manual"}});
+    play("multi-master", patch, async |history| {
+        history.upgrade_operator();
+        history.come_to_rest().await?;
+        let other = history.fake.get("pods", "demo-broker-0-0");
+        history.edit_spec("broker.pools", pools("2Gi"));
+        history.come_to_rest().await?;
+        let changed = history.fake.get("pods", "demo-broker-3-0").unwrap();
+        assert_eq!(
+            changed["spec"]["containers"][0]["resources"]["limits"]["memory"],
+            "2Gi"
+        );
+        assert_eq!(history.fake.get("pods", "demo-broker-0-0"), other);
+        Ok(())
+    });
+}
