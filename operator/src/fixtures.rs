@@ -497,7 +497,7 @@ impl FakeKubeState {
             .collect();
         for (key, mut deployment) in deployments {
             let replicas = &deployment["spec"]["replicas"];
-            deployment["status"] = json!({"availableReplicas": replicas});
+            deployment["status"] = json!({"availableReplicas": replicas, "observedGeneration": deployment["metadata"]["generation"]});
             self.put(key, deployment);
         }
     }

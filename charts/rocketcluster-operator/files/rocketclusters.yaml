@@ -68,104 +68,6 @@ spec:
           spec:
             description: "A RocketMQ-compatible cluster: name servers and groups of brokers."
             properties:
-              access:
-                description: "Access for clients outside of the Kubernetes cluster. Default: none."
-                properties:
-                  annotations:
-                    additionalProperties:
-                      type: string
-                    description: Annotations of the Services, for example for load balancers.
-                    maxProperties: 64
-                    type: object
-                  externalTrafficPolicy:
-                    description: |-
-                      As in a Service. With Local, brokers see the IPs of clients, and only the node of a pod
-                      leads to it. Default: Cluster.
-                    enum:
-                    - Cluster
-                    - Local
-                    - null
-                    type: string
-                  firstPort:
-                    description: |-
-                      The first port that clients use. It belongs to the name servers, and each broker group has
-                      the next 27.
-                    format: int32
-                    maximum: 65500.0
-                    minimum: 1.0
-                    type: integer
-                  grpcBootstrapPort:
-                    description: |-
-                      A port of host, or of one more load balancer, that leads to any ready broker. Clients that
-                      speak gRPC find all brokers from there. Default: none; they get the IPs of several brokers,
-                      or the name of the first one.
-                    format: int32
-                    maximum: 65535.0
-                    minimum: 1.0
-                    type: integer
-                  host:
-                    description: |-
-                      A name or IP that leads to all nodes, or to your proxy. Default for NodePort: the node of
-                      each pod.
-                    maxLength: 253
-                    minLength: 1
-                    pattern: ^[a-zA-Z0-9.:-]+$
-                    type: string
-                  ipFamilyPolicy:
-                    description: "As in a Service. Default: SingleStack."
-                    enum:
-                    - SingleStack
-                    - PreferDualStack
-                    - RequireDualStack
-                    - null
-                    type: string
-                  loadBalancerClass:
-                    description: Class of the load balancers.
-                    maxLength: 253
-                    type: string
-                  loadBalancerSourceRanges:
-                    description: "Clients that the load balancers admit, such as 203.0.113.0/24. Default: all."
-                    items:
-                      maxLength: 50
-                      minLength: 1
-                      type: string
-                    maxItems: 64
-                    type: array
-                  type:
-                    description: |-
-                      NodePort: through ports of the nodes. LoadBalancer: each broker gets one, and the name
-                      servers one together. HostPort: through the standard ports of the nodes on which the pods
-                      run. ClusterIP: through the addresses of the Services, if your network routes them, or
-                      through a proxy of yours, if host is set.
-                    enum:
-                    - NodePort
-                    - LoadBalancer
-                    - HostPort
-                    - ClusterIP
-                    type: string
-                required:
-                - type
-                type: object
-                x-kubernetes-validations:
-                - fieldPath: .firstPort
-                  message: "NodePort needs firstPort: the first of the node ports that this cluster may use"
-                  rule: self.type != 'NodePort' || has(self.firstPort)
-                - fieldPath: .host
-                  message: >-
-                    host goes with NodePort or ClusterIP, and with firstPort; the other types find
-                    the addresses themselves
-                  rule: "!has(self.host) || (self.type in ['NodePort', 'ClusterIP'] && has(self.firstPort))"
-                - fieldPath: .externalTrafficPolicy
-                  message: externalTrafficPolicy goes with NodePort or LoadBalancer
-                  rule: "!has(self.externalTrafficPolicy) || self.type in ['NodePort', 'LoadBalancer']"
-                - fieldPath: .ipFamilyPolicy
-                  message: ipFamilyPolicy goes with NodePort or LoadBalancer
-                  rule: "!has(self.ipFamilyPolicy) || self.type in ['NodePort', 'LoadBalancer']"
-                - fieldPath: .grpcBootstrapPort
-                  message: >-
-                    grpcBootstrapPort goes with host or LoadBalancer; otherwise the status lists
-                    the IPs of several brokers
-                  rule: "!has(self.grpcBootstrapPort) || has(self.host) || self.type == 'LoadBalancer'"
               bootstrap:
                 description: "The data with which a new cluster begins. It cannot be added later. Default: none."
                 properties:
@@ -448,7 +350,7 @@ spec:
                     description: |-
                       Number of broker groups (broker names). Default: 1 in single-master; otherwise the groups
                       that exist, and at least 1 in dledger and 2 in the other modes. An autoscaler needs a number
-                      here.
+                      here. With pools, it is the number of groups of the one pool that has none of its own.
                     format: int32
                     maximum: 999.0
                     minimum: 1.0
@@ -464,7 +366,7 @@ spec:
                     type: string
                   names:
                     description: |-
-                      Names of the first broker groups instead of `<namePrefix>-N`, for example those of a cluster
+                      Names of the broker groups 0, 1 and so on instead of `<namePrefix>-N`, for example those of a cluster
                       that moves in. Cannot be changed.
                     items:
                       maxLength: 127
@@ -968,6 +870,124 @@ spec:
                       rule: "!has(self.affinity) || !has(self.antiAffinity) || self.antiAffinity == 'Preferred'"
                     - message: "topologySpreadConstraints replaces zoneSpread: set only one of them"
                       rule: "!has(self.topologySpreadConstraints) || !has(self.zoneSpread) || self.zoneSpread == 'Preferred'"
+                  pools:
+                    description: |-
+                      Broker groups with their own resources, storage and placement. A group that no pool has is
+                      drained and removed. Default: one pool with all groups, numbered from 0.
+                    items:
+                      description: |-
+                        Broker groups with consecutive numbers, and what they have instead of the settings of
+                        spec.broker.
+                      properties:
+                        firstGroup:
+                          default: 0
+                          description: |-
+                            The number of its first broker group. A group keeps its name, queues and messages in
+                            whichever pool has its number.
+                          format: int32
+                          maximum: 998.0
+                          minimum: 0.0
+                          type: integer
+                        groups:
+                          description: |-
+                            Number of its broker groups. One pool may leave it out; it has spec.broker.groups, so
+                            `kubectl scale` and autoscalers change this pool.
+                          format: int32
+                          maximum: 999.0
+                          minimum: 0.0
+                          type: integer
+                        name:
+                          description: Name of the pool, for the status. No object is named after it.
+                          maxLength: 32
+                          minLength: 1
+                          pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                          type: string
+                        pod:
+                          default: {}
+                          description: Where its pods run.
+                          properties:
+                            affinity:
+                              description: Also replaces the default affinity, which antiAffinity describes.
+                              properties:
+                                nodeAffinity:
+                                  type: object
+                                  x-kubernetes-preserve-unknown-fields: true
+                                podAffinity:
+                                  type: object
+                                  x-kubernetes-preserve-unknown-fields: true
+                                podAntiAffinity:
+                                  type: object
+                                  x-kubernetes-preserve-unknown-fields: true
+                              type: object
+                            nodeSelector:
+                              additionalProperties:
+                                type: string
+                              description: Labels that the nodes must have.
+                              maxProperties: 64
+                              type: object
+                            tolerations:
+                              description: Tolerations for taints of the nodes.
+                              items:
+                                properties:
+                                  effect:
+                                    type: string
+                                  key:
+                                    type: string
+                                  operator:
+                                    type: string
+                                  tolerationSeconds:
+                                    format: int64
+                                    type: integer
+                                  value:
+                                    type: string
+                                type: object
+                              maxItems: 64
+                              type: array
+                          type: object
+                        resources:
+                          description: Replaces spec.broker.resources.
+                          properties:
+                            claims:
+                              items:
+                                type: object
+                                x-kubernetes-preserve-unknown-fields: true
+                              type: array
+                            limits:
+                              additionalProperties:
+                                x-kubernetes-preserve-unknown-fields: true
+                              type: object
+                            requests:
+                              additionalProperties:
+                                x-kubernetes-preserve-unknown-fields: true
+                              type: object
+                          type: object
+                        storage:
+                          default: {}
+                          description: The volumes of its brokers.
+                          properties:
+                            size:
+                              description: >-
+                                Size, as in Kubernetes (20Gi). Volumes grow while the pods run, and cannot
+                                shrink.
+                              maxLength: 24
+                              minLength: 1
+                              pattern: ^[0-9]{1,15}(\.[0-9]{1,3})?(Ki|Mi|Gi|Ti|Pi|Ei|k|M|G|T|P|E)?$
+                              type: string
+                            storageClassName:
+                              description: |-
+                                Storage class. Brokers that have volumes of another class get new ones, one after the other,
+                                and copy everything from their masters. This needs mode dledger or spec.broker.failover.
+                              maxLength: 253
+                              type: string
+                          type: object
+                      required:
+                      - name
+                      type: object
+                    maxItems: 16
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
                   rebalanceTopics:
                     description: |-
                       Ordered topics that also use broker groups that were added later. Other ordered topics stay
@@ -991,7 +1011,7 @@ spec:
                   resources:
                     description: |-
                       Resource requests and limits of a broker. Default: requests of 100m and 128Mi, and a memory
-                      limit of 1Gi, or four times config.memoryBudgetBytes if that is more.
+                      limit of 1Gi, or four times config.memoryBudgetBytes or config.tailRingBytes if that is more.
                     properties:
                       claims:
                         items:
@@ -1009,7 +1029,7 @@ spec:
                     type: object
                   scaleIn:
                     default: {}
-                    description: How broker groups are removed when their number becomes smaller.
+                    description: How broker groups are removed when the spec no longer has them.
                     properties:
                       ignoredConsumerGroups:
                         description: |-
@@ -1083,7 +1103,7 @@ spec:
                     - size
                     type: object
                     x-kubernetes-validations:
-                    - message: "storageClassName cannot be changed: the volumes exist already"
+                    - message: "storageClassName cannot be changed: the volumes exist already. Brokers can get another class in spec.broker.pools"
                       rule: >-
                         has(self.storageClassName) == has(oldSelf.storageClassName) &&
                         (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
@@ -1096,6 +1116,10 @@ spec:
                   rule: >-
                     has(self.names) == has(oldSelf.names) && (!has(self.names) || self.names ==
                     oldSelf.names)
+                - message: "spec.broker.groups, which kubectl scale sets, is the number of groups of the one pool that has none of its own: leave groups out of exactly one pool, or out of spec.broker"
+                  rule: "!has(self.pools) || size(self.pools) == 0 || size(self.pools.filter(p, !has(p.groups))) == (has(self.groups) ? 1 : 0)"
+                - message: "two pools would have the same broker group: each has the numbers from its firstGroup on"
+                  rule: "!has(self.pools) || self.pools.all(a, self.pools.all(b, a.name == b.name || a.firstGroup > b.firstGroup || (has(b.groups) && b.groups == 0) || a.firstGroup + (has(a.groups) ? a.groups : has(self.groups) ? self.groups : 0) <= b.firstGroup))"
               clusterName:
                 description: |-
                   The name of the cluster in RocketMQ (brokerClusterName). Default: metadata.name. Cannot be
@@ -1776,6 +1800,185 @@ spec:
                   and managed-by under app.kubernetes.io/, belong to the operator.
                 maxProperties: 64
                 type: object
+              listeners:
+                description: |-
+                  More ways to the name servers and brokers, for example from outside of the Kubernetes
+                  cluster. Adding or removing one restarts the pods one by one. Default: only the Services for
+                  clients inside, which are always there.
+                items:
+                  description: >-
+                    One more way to the name servers and brokers. Its clients get routes with its
+                    own addresses.
+                  properties:
+                    annotations:
+                      additionalProperties:
+                        type: string
+                      description: |-
+                        Annotations of the Services. In a value, `{host}` stands for the host of the Service; one
+                        that has none does not get this annotation.
+                      maxProperties: 64
+                      type: object
+                    brokers:
+                      description: Hosts and annotations of single brokers.
+                      items:
+                        description: What one broker has instead of, or beside, the settings of its listener.
+                        properties:
+                          annotations:
+                            additionalProperties:
+                              type: string
+                            description: More annotations of its Service.
+                            maxProperties: 64
+                            type: object
+                          host:
+                            description: The name or IP that clients are told for it.
+                            maxLength: 253
+                            minLength: 1
+                            pattern: ^[a-zA-Z0-9.:-]+$
+                            type: string
+                          pod:
+                            description: The broker's pod, such as demo-broker-0-0. It need not exist yet.
+                            maxLength: 63
+                            minLength: 1
+                            type: string
+                        required:
+                        - pod
+                        type: object
+                      maxItems: 256
+                      type: array
+                      x-kubernetes-list-map-keys:
+                      - pod
+                      x-kubernetes-list-type: map
+                    externalTrafficPolicy:
+                      description: |-
+                        As in a Service. With Local, brokers see the IPs of clients, and only the node of a pod
+                        leads to it. Default: Cluster.
+                      enum:
+                      - Cluster
+                      - Local
+                      - null
+                      type: string
+                    firstPort:
+                      description: |-
+                        The first port that clients use. It belongs to the name servers, and the ports of the broker
+                        groups follow in the order of their numbers.
+                      format: int32
+                      maximum: 65500.0
+                      minimum: 1.0
+                      type: integer
+                    grpcBootstrapPort:
+                      description: |-
+                        The port of one more Service, which leads to any ready broker. Clients that speak gRPC find
+                        all brokers from there. Default: none; they get the IPs of several brokers, or the name of
+                        the first one.
+                      format: int32
+                      maximum: 65535.0
+                      minimum: 1.0
+                      type: integer
+                    host:
+                      description: |-
+                        The name or IP that clients are told. In `{name}.mq.example.org`, each broker puts the name
+                        of its pod, and the name servers that of their StatefulSet. Without `{name}` and without
+                        firstPort, it is only for the name servers. Default: the address of the node, load balancer
+                        or Service.
+                      maxLength: 190
+                      minLength: 1
+                      pattern: ^([a-z0-9-]*[{]name[}][a-z0-9-]*\.)?[a-zA-Z0-9.:-]+$
+                      type: string
+                    ipFamilyPolicy:
+                      description: "As in a Service. Default: SingleStack."
+                      enum:
+                      - SingleStack
+                      - PreferDualStack
+                      - RequireDualStack
+                      - null
+                      type: string
+                    loadBalancerClass:
+                      description: Class of the load balancers.
+                      maxLength: 253
+                      type: string
+                    loadBalancerSourceRanges:
+                      description: "Clients that the load balancers admit, such as 203.0.113.0/24. Default: all."
+                      items:
+                        maxLength: 50
+                        minLength: 1
+                        type: string
+                      maxItems: 64
+                      type: array
+                    name:
+                      description: >-
+                        Up to eight lower-case letters and digits. The names of its Services end with
+                        it.
+                      maxLength: 8
+                      minLength: 1
+                      pattern: ^[a-z][a-z0-9]*$
+                      type: string
+                    portsPerGroup:
+                      default: 9
+                      description: |-
+                        With firstPort: the ports that each group number has, three for each broker. A change gives
+                        the brokers other ports.
+                      format: int32
+                      maximum: 27.0
+                      minimum: 3.0
+                      type: integer
+                    tls:
+                      description: |-
+                        Whether this listener refuses clients without TLS; `tls: {}` does. It needs security.tls,
+                        which has the certificate. Default: as security.tls.mode says.
+                      properties:
+                        mode:
+                          default: Enforcing
+                          description: "Enforcing (the default): clients without TLS are refused. Permissive: both are accepted."
+                          enum:
+                          - Permissive
+                          - Enforcing
+                          type: string
+                      type: object
+                      x-kubernetes-map-type: atomic
+                    type:
+                      description: |-
+                        NodePort: through ports of the nodes. LoadBalancer: each broker gets one, and the name
+                        servers one together. HostPort: through the standard ports of the nodes on which the pods
+                        run. ClusterIP: through the addresses of Services, or through a proxy of yours.
+                      enum:
+                      - NodePort
+                      - LoadBalancer
+                      - HostPort
+                      - ClusterIP
+                      type: string
+                  required:
+                  - name
+                  - type
+                  type: object
+                  x-kubernetes-validations:
+                  - fieldPath: .name
+                    message: the name nodes belongs to the operator
+                    rule: self.name != 'nodes'
+                  - fieldPath: .firstPort
+                    message: "NodePort needs firstPort: the first of the node ports that this listener may use"
+                    rule: self.type != 'NodePort' || has(self.firstPort)
+                  - fieldPath: .firstPort
+                    message: firstPort goes with NodePort, or with ClusterIP and the host of your proxy
+                    rule: "!has(self.firstPort) || self.type == 'NodePort' || self.type == 'ClusterIP' && has(self.host)"
+                  - fieldPath: .externalTrafficPolicy
+                    message: externalTrafficPolicy goes with NodePort or LoadBalancer
+                    rule: "!has(self.externalTrafficPolicy) || self.type in ['NodePort', 'LoadBalancer']"
+                  - fieldPath: .ipFamilyPolicy
+                    message: ipFamilyPolicy is for Services, and HostPort has none
+                    rule: "!has(self.ipFamilyPolicy) || self.type != 'HostPort'"
+                  - fieldPath: .grpcBootstrapPort
+                    message: >-
+                      grpcBootstrapPort goes with LoadBalancer, ClusterIP, or NodePort and host;
+                      otherwise the status lists the IPs of several brokers
+                    rule: "!has(self.grpcBootstrapPort) || self.type in ['LoadBalancer', 'ClusterIP'] || self.type == 'NodePort' && has(self.host)"
+                maxItems: 4
+                type: array
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
+                x-kubernetes-validations:
+                - message: only one listener can have the standard ports of the nodes (HostPort)
+                  rule: size(self.filter(l, l.type == 'HostPort')) <= 1
               mode:
                 description: |-
                   How the brokers work together. The numbers in a mode's name are its default size, not a
@@ -2386,7 +2589,7 @@ spec:
                     - size
                     type: object
                     x-kubernetes-validations:
-                    - message: "storageClassName cannot be changed: the volumes exist already"
+                    - message: "storageClassName cannot be changed: the volumes exist already. Brokers can get another class in spec.broker.pools"
                       rule: >-
                         has(self.storageClassName) == has(oldSelf.storageClassName) &&
                         (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
@@ -2780,10 +2983,12 @@ spec:
               rule: "!has(self.broker) || !has(self.broker.failover) || (has(self.nameServer) && has(self.nameServer.replicas) ? self.nameServer.replicas : 3) in [3, 5]"
             - message: "nameServer.replicas cannot be changed while the name servers elect the masters: remove spec.broker.failover first, and add it again afterwards"
               rule: "!has(self.broker) || !has(self.broker.failover) || !has(oldSelf.broker) || !has(oldSelf.broker.failover) || (has(self.nameServer) && has(self.nameServer.replicas) ? self.nameServer.replicas : 3) == (has(oldSelf.nameServer) && has(oldSelf.nameServer.replicas) ? oldSelf.nameServer.replicas : 3)"
+            - message: >-
+                tls of a listener needs spec.security.tls, which has the certificate; with mode
+                Permissive there, clients inside need no TLS
+              rule: "!has(self.listeners) || self.listeners.all(l, !has(l.tls)) || has(self.security) && has(self.security.tls)"
             - message: "spec.bootstrap.restore is for a new cluster, because existing data is never replaced: create another RocketCluster"
               rule: "!has(self.bootstrap) || !has(self.bootstrap.restore) || (has(oldSelf.bootstrap) && has(oldSelf.bootstrap.restore))"
-            - message: "spec.bootstrap.migration is for a new cluster, because existing data is never replaced: create another RocketCluster"
-              rule: "!has(self.bootstrap) || !has(self.bootstrap.migration) || (has(oldSelf.bootstrap) && has(oldSelf.bootstrap.migration))"
           status:
             default:
               observedGeneration: -1
@@ -2844,6 +3049,9 @@ spec:
                     name:
                       description: Broker name.
                       type: string
+                    pool:
+                      description: Its pool, if the spec has or had one for it.
+                      type: string
                     readyReplicas:
                       default: 0
                       description: The number of its brokers that are ready, registered and in sync.
@@ -2868,7 +3076,9 @@ spec:
                 - name
                 x-kubernetes-list-type: map
               brokerVolumeSize:
-                description: The size of the largest volume of the brokers; the spec cannot ask for less.
+                description: |-
+                  The size of the largest volume of the brokers, without pools that have their own size;
+                  spec.broker.storage cannot ask for less.
                 maxLength: 24
                 type: string
               brokers:
@@ -2888,12 +3098,14 @@ spec:
                     configHash:
                       description: Hash of the configuration file with which the broker started.
                       type: string
-                    externalAddress:
-                      description: The address for clients outside of the Kubernetes cluster.
-                      type: string
                     inSync:
                       description: Whether the broker follows its master and has caught up.
                       type: boolean
+                    listenerAddresses:
+                      additionalProperties:
+                        type: string
+                      description: The address given to the clients of each listener, by its name.
+                      type: object
                     name:
                       description: Broker name; all brokers of a group have the same.
                       type: string
@@ -2994,7 +3206,9 @@ spec:
                 format: int32
                 type: integer
               groups:
-                description: The number of broker groups.
+                description: |-
+                  The number of broker groups that spec.broker.groups counts, without new ones that have not
+                  opened yet.
                 format: int32
                 type: integer
               grpc:
@@ -3002,11 +3216,6 @@ spec:
                 properties:
                   address:
                     description: "`name:port`."
-                    type: string
-                  externalAddress:
-                    description: |-
-                      The same for clients outside of the Kubernetes cluster. Several addresses are separated by
-                      `;`.
                     type: string
                 required:
                 - address
@@ -3017,6 +3226,28 @@ spec:
                   groups with more than one broker.
                 format: int32
                 type: integer
+              listeners:
+                description: One row for each entry of spec.listeners.
+                items:
+                  description: Where the clients of a listener connect.
+                  properties:
+                    grpc:
+                      description: For clients that speak gRPC. Several addresses are separated by `;`.
+                      type: string
+                    name:
+                      description: Name of the listener.
+                      type: string
+                    nameServers:
+                      description: The name servers, for remoting clients. Several addresses are separated by `;`.
+                      type: string
+                  required:
+                  - name
+                  type: object
+                maxItems: 4
+                type: array
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
               migration:
                 description: |-
                   One row for each broker group, while the spec has bootstrap.migration. Of more than 100
@@ -3062,9 +3293,6 @@ spec:
                     type: string
                   clusterIpAddress:
                     description: "`ip:port`, for any client."
-                    type: string
-                  externalAddress:
-                    description: The address for clients outside of the Kubernetes cluster.
                     type: string
                   httpAddress:
                     description: "`http://name:port`, for Go clients."
@@ -3260,6 +3488,8 @@ spec:
           rule: "!has(self.spec.nameServer) || !has(self.spec.nameServer.storage) || !has(oldSelf.spec.nameServer) || !has(oldSelf.spec.nameServer.storage) || self.spec.nameServer.storage.size == oldSelf.spec.nameServer.storage.size || quantity(self.spec.nameServer.storage.size).compareTo(quantity(has(self.status) && has(self.status.nameServerVolumeSize) ? self.status.nameServerVolumeSize : oldSelf.spec.nameServer.storage.size)) >= 0"
         - message: "spec.clusterName cannot be changed: clients, tools and the brokers' stores know the cluster by it"
           rule: "(has(self.spec.clusterName) ? self.spec.clusterName : self.metadata.name) == (has(oldSelf.spec.clusterName) ? oldSelf.spec.clusterName : oldSelf.metadata.name)"
+        - message: "spec.bootstrap.migration is for a new cluster, because existing data is never replaced: create another RocketCluster"
+          rule: "!has(self.spec.bootstrap) || !has(self.spec.bootstrap.migration) || (has(oldSelf.spec.bootstrap) && has(oldSelf.spec.bootstrap.migration)) || (has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.reason == 'MigrationNotFinished'))"
     served: true
     storage: true
     subresources:

@@ -62,6 +62,18 @@ impl fmt::Display for ExternalListener {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExternalListeners(pub Vec<ExternalListener>);
 
+impl ExternalListeners {
+    /// `None` if an entry is malformed, or two have the same name.
+    pub fn parse(text: &str) -> Option<Self> {
+        let entries = text.split(';').filter(|entry| !entry.trim().is_empty());
+        let all: Vec<_> = entries
+            .map(ExternalListener::parse)
+            .collect::<Option<_>>()?;
+        let names = BTreeSet::from_iter(all.iter().map(|listener| &listener.name));
+        (names.len() == all.len()).then_some(Self(all))
+    }
+}
+
 impl fmt::Display for ExternalListeners {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&Vec::from_iter(self.0.iter().map(ToString::to_string)).join(";"))
@@ -73,12 +85,7 @@ impl ConfigValue for ExternalListeners {
     const EXPECTED: &'static str = "entries such as name=public,port=20911,tls=enforcing with different names, separated by `;`";
 
     fn read(text: &str) -> Option<Self> {
-        let entries = text.split(';').filter(|entry| !entry.trim().is_empty());
-        let all: Vec<_> = entries
-            .map(ExternalListener::parse)
-            .collect::<Option<_>>()?;
-        let names = BTreeSet::from_iter(all.iter().map(|listener| &listener.name));
-        (names.len() == all.len()).then_some(Self(all))
+        Self::parse(text)
     }
 
     fn show(&self) -> String {

@@ -39,6 +39,7 @@ pub(crate) fn healthy(cluster: &ValidatedClusterSpec) -> ObservedCluster {
     }
     for wanted in desired_pods(cluster) {
         let file = objects.config_of(&wanted.pod).unwrap();
+        let template = &objects.records[&wanted.stateful_set].applied.template;
         observed
             .broker_ips
             .insert(wanted.pod.clone(), "10.96.0.10".to_owned());
@@ -53,6 +54,7 @@ pub(crate) fn healthy(cluster: &ValidatedClusterSpec) -> ObservedCluster {
                 ..ObservedServerStatus::default()
             }),
             tls: cluster.security.tls.clone(),
+            listeners: crate::build::listeners_of(template.spec.as_ref().unwrap()),
             enforces_users: cluster.security.authentication
                 == Some(crate::api::SecurityEnforcementMode::Enforcing),
             signs: (cluster.security.authentication.is_some() && file.contains("brokerName"))

@@ -55,7 +55,12 @@ impl AddressResolver<'_> {
         let node = || self.observed.pod(pod?)?.node_ip.clone();
         let service = (self.services).get(names::listener_service(name, &listener.name).as_str());
         match listener.r#type {
-            ListenerType::HostPort => given.or_else(node),
+            // Until a pod restarts, these ports of its node may belong to another listener.
+            ListenerType::HostPort => {
+                let own = pod.and_then(|pod| self.observed.pod(pod));
+                let is_ready = own.is_none_or(|own| own.listener(&listener.name).is_some());
+                given.or_else(node).filter(|_| is_ready)
+            }
             // A port that Kubernetes has refused leads to somebody else's Service.
             ListenerType::NodePort => {
                 let mut ports = service?.spec.as_ref()?.ports.iter().flatten();
@@ -222,6 +227,15 @@ mod tests {
                 "{listener}"
             );
         }
+    }
+
+    #[test]
+    fn a_host_port_is_not_published_for_a_pod_that_lacks_its_listener() {
+        let cluster = listening(json!({"type": "HostPort", "host": "{name}.mq"}));
+        let mut observed = healthy(&cluster);
+        observed.pods.last_mut().unwrap().listeners.clear();
+        let found = &addresses(&cluster, &observed, &[])["public"];
+        assert_eq!(Vec::from_iter(found.brokers.keys()), ["demo-broker-0-1"]);
     }
 
     #[test]

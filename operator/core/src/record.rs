@@ -233,4 +233,7 @@ pub(crate) struct RevertiblePool {
     pub(crate) name: String,
     pub(crate) groups: BTreeSet<i32>,
     pub(crate) settings: PoolPodSettings,
+    /// Not reverted: the settings are good only with volumes of this class.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) storage_class_name: Option<String>,
 }

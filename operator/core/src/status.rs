@@ -286,15 +286,21 @@ pub fn status(
 /// spec without that field keeps them.
 fn scaled_groups(cluster: &ValidatedClusterSpec) -> Option<i32> {
     let broker = &cluster.broker;
-    let pool = broker.pools.iter().find(|pool| pool.is_scaled)?;
-    let own =
-        (broker.groups.range(pool.first_group..)).take_while(|(_, own)| own.name == pool.name);
+    let wanted = broker.scaled_groups.as_ref()?;
+    let own = broker
+        .groups
+        .range(wanted.start..)
+        .take_while(|(group, pool)| {
+            let is_surplus =
+                pool.first_group == wanted.start && !broker.desired_groups.contains(group);
+            wanted.contains(group) || is_surplus
+        });
     let opened =
         own.filter(|(group, _)| broker.closed.get(group) != Some(&BrokerGroupCloseReason::New));
     Some(
         opened
             .last()
-            .map_or(0, |(group, _)| group + 1 - pool.first_group),
+            .map_or(0, |(group, _)| group + 1 - wanted.start),
     )
 }
 
@@ -566,21 +572,23 @@ fn with_unknown_availability(
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> RocketClusterStatus {
+    let before = previous.map_or(&[][..], |status| &status.conditions);
+    set_condition(&mut status, unknown_availability(generation, before, now));
+    status
+}
+
+fn unknown_availability(generation: Option<i64>, before: &[Condition], now: &Time) -> Condition {
     let message = "the operator has not asked the servers; the condition Ready says why";
     let says = ConditionUpdate::new(AVAILABLE, false, "NotObserved", message);
-    let before = previous.map_or(&[][..], |status| &status.conditions);
-    set_condition(
-        &mut status,
-        unknown_condition(says, generation, before, now),
-    );
-    status
+    unknown_condition(says, generation, before, now)
 }
 
 /// The reason of the conditions of an object that the operator cannot read.
 pub const NOT_READABLE: &str = "NotReadable";
 
 /// The conditions of an object of any kind that cannot be read: those in `before`, with a false
-/// `Ready` and a true `Stalled`.
+/// `Ready` and a true `Stalled`. A cluster also becomes `Degraded`, and nothing is known of whether
+/// it is `Available`.
 pub fn unreadable_conditions(
     before: &[Condition],
     generation: Option<i64>,
@@ -593,7 +601,18 @@ pub fn unreadable_conditions(
     });
     // Deployment tools would go on waiting while `Reconciling` is there.
     let stays = |old: &&Condition| ![READY, STALLED, RECONCILING].contains(&old.type_.as_str());
-    (says.into_iter().chain(before.iter().filter(stays).cloned())).collect()
+    let others = before
+        .iter()
+        .filter(stays)
+        .map(|old| match old.type_.as_str() {
+            DEGRADED => {
+                let says = ConditionUpdate::new(DEGRADED, true, NOT_READABLE, message);
+                condition(says, generation, before, now)
+            }
+            AVAILABLE => unknown_availability(generation, before, now),
+            _ => old.clone(),
+        });
+    says.into_iter().chain(others).collect()
 }
 
 /// A step that failed.

@@ -153,6 +153,8 @@ pub struct ValidatedBrokerSpec {
     pub groups: BTreeMap<i32, Arc<BrokerPool>>,
     /// The numbers of the groups that the spec has.
     pub desired_groups: BTreeSet<i32>,
+    /// The numbers of the groups that `spec.broker.groups` counts; `None` if each pool has a count.
+    pub scaled_groups: Option<std::ops::Range<i32>>,
     /// The pools of the spec, also those without groups.
     pub pools: Vec<Arc<BrokerPool>>,
     /// Pods whose volumes do not have the storage class of their pool, and are replaced. Only
@@ -358,7 +360,11 @@ pub fn validate(
     };
     failover::check(spec, name_servers, &mut problems);
     problems.range("spec.nameServer.replicas", name_servers, MAX_NAME_SERVERS);
-    let (pools, groups) = pools::check(cluster, &mut problems);
+    let pools::PoolLayout {
+        pools,
+        groups,
+        scaled_groups,
+    } = pools::check(cluster, &mut problems);
     let desired_groups = BTreeSet::from_iter(groups.keys().copied());
     let replicas = check_replicas(spec, &mut problems);
     migration::check(spec, &desired_groups, &mut problems);
@@ -440,6 +446,7 @@ pub fn validate(
         broker: ValidatedBrokerSpec {
             groups,
             desired_groups,
+            scaled_groups,
             pools,
             replaced_volumes: BTreeSet::new(),
             replicas_per_group: replicas,

@@ -18,7 +18,7 @@ use kube::core::{NamespaceResourceScope, Status};
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::{RocketCluster, SecurityEnforcementMode};
-use operator_core::build::{DesiredKubeObjects, LABEL_LISTENER};
+use operator_core::build::{DesiredKubeObjects, LABEL_LISTENER, LABEL_LISTENER_TYPE};
 use operator_core::names;
 use operator_core::plan::{ObservedCluster, PodRestart, RefusalReason, RejectedSpecChange};
 use serde::Serialize;
@@ -53,11 +53,15 @@ pub(super) async fn apply(
     } else {
         apply_optional(context, cluster, wanted, live).await?
     };
-    // A listener is opened only when the cluster has the protection of the same spec.
-    if !policies.is_empty() || lacks_security(cluster, &seen.observed) {
-        let open = BTreeSet::from_iter(seen.services.values().filter_map(listener_of));
-        optional.retain(|own| listener_of(&own.metadata).is_none_or(|name| open.contains(name)));
-    }
+    // A listener is opened, or gets another type, only when the cluster has the protection of the
+    // same spec.
+    let open = BTreeSet::from_iter(seen.services.values().filter_map(listener_of));
+    optional.retain(|own| {
+        listener_of(&own.metadata).is_none_or(|listener| {
+            open.contains(&listener)
+                || policies.is_empty() && !lacks_security(cluster, &seen.observed, listener.0)
+        })
+    });
     let (.., services, budgets) = futures::try_join!(
         apply_all(
             context,
@@ -85,25 +89,40 @@ pub(super) async fn apply(
     Ok((changed, [services, budgets, policies].concat()))
 }
 
-fn listener_of(service: &ObjectMeta) -> Option<&String> {
-    service.labels.as_ref()?.get(LABEL_LISTENER)
+/// The name and the type of the listener to which a Service belongs.
+fn listener_of(service: &ObjectMeta) -> Option<(&String, &String)> {
+    let labels = service.labels.as_ref()?;
+    (labels.get(LABEL_LISTENER)).zip(labels.get(LABEL_LISTENER_TYPE))
 }
 
-/// Whether a server does not have the TLS, or does not ask for the users, that the spec demands.
-fn lacks_security(cluster: &RocketCluster, observed: &ObservedCluster) -> bool {
+/// Whether a server does not have the TLS, or does not ask for the users, that the spec demands of
+/// the clients of this listener.
+fn lacks_security(cluster: &RocketCluster, observed: &ObservedCluster, listener: &str) -> bool {
     let Some(wanted) = &cluster.spec.security else {
         return false;
     };
     let enforcing = SecurityEnforcementMode::Enforcing;
     let needs_users = (wanted.authentication.as_ref()).is_some_and(|users| users.mode == enforcing);
+    let mut listeners = cluster.spec.listeners.iter();
+    let own_tls = listeners
+        .find(|own| own.name == listener)
+        .and_then(|own| own.tls);
+    let is_enforcing = (own_tls.map(|tls| tls.mode)).or(wanted.tls.as_ref().map(|tls| tls.mode))
+        == Some(enforcing);
     let mut pods = observed.pods.iter().filter(|pod| !pod.ignored);
     observed.unusable_tls_secret.is_some()
         || pods.any(|pod| {
             let lacks_tls = wanted.tls.as_ref().is_some_and(|tls| {
                 (pod.tls.as_ref()).is_none_or(|own| tls.mode == enforcing && own.mode != enforcing)
             });
+            let admits_plain = pod.listener(listener).is_some_and(|own| {
+                let inherited = pod.tls.as_ref().is_some_and(|tls| tls.mode == enforcing);
+                !own.requires_tls.unwrap_or(inherited)
+            });
             let is_broker = names::group_of(&pod.name).is_some();
-            lacks_tls || needs_users && is_broker && !pod.enforces_users
+            lacks_tls
+                || is_enforcing && admits_plain
+                || needs_users && is_broker && !pod.enforces_users
         })
 }
 
@@ -139,16 +158,17 @@ async fn apply_optional<K: ManagedResource>(
     Ok(refusals)
 }
 
-/// Applies the Deployment and the Ingress of the console.
+/// Applies the Deployment and the Ingress of the console. Returns the name of the Deployment if it
+/// has changed.
 pub(super) async fn console(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     objects: &DesiredKubeObjects,
     seen: &ClusterSnapshot,
-) -> Result<(), Error> {
-    apply_all(context, cluster, &objects.deployments, &seen.deployments).await?;
+) -> Result<Option<String>, Error> {
+    let changed = apply_all(context, cluster, &objects.deployments, &seen.deployments).await?;
     apply_all(context, cluster, &objects.ingresses, &seen.ingresses).await?;
-    Ok(())
+    Ok(changed.into_iter().next())
 }
 
 /// Objects of one kind that are applied at the same time.

@@ -1,8 +1,8 @@
 //! The controller of RocketClusters. One reconcile: validate → observe → plan (which builds the
 //! objects) → apply → execute → restart → prune → status.
 //!
-//! Each change is based only on what was just read from the cluster, and on nothing that an earlier
-//! reconcile remembered. So the process may stop after any step, and the next reconcile continues.
+//! Each change is based only on what was just read from the cluster, including what the last plan has
+//! recorded in its objects. So the process may stop after any step, and the next reconcile continues.
 //! Objects are applied before a pod restarts, and old objects are deleted last, so that their
 //! replacements exist before.
 
@@ -442,7 +442,10 @@ async fn execute(
             reason: RefusalReason::ConsoleRefused,
             message: error.to_string(),
         }),
-        applied => applied?,
+        changed => {
+            let pending = changed?.map(|name| revision_pending_message(&name));
+            done.waiting.add(WaitReason::Revision, pending);
+        }
     }
     Ok(done)
 }

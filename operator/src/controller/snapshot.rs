@@ -22,7 +22,7 @@ use kube::{Api, Resource, ResourceExt};
 use operator_core::build::{
     ANNOTATION_IGNORE, ANNOTATION_REBUILD, ANNOTATION_RESTART, CLAIM, ClusterComponent,
     LABEL_CLUSTER, LABEL_COMPONENT, LABEL_MANAGED_BY, LABEL_ZONE, MANAGED_BY, REBUILD_ACCEPT_LOSS,
-    enforces_auth, password_rotation_of, tls_of,
+    enforces_auth, listeners_of, password_rotation_of, tls_of,
 };
 use operator_core::plan::{
     ObservedClaim, ObservedCluster, ObservedConsole, ObservedPod, PodRestartUrgency, recorded_keys,
@@ -407,6 +407,7 @@ fn observed_pod(pod: &Pod) -> ObservedPod {
         ),
         accepts_loss: annotation(ANNOTATION_REBUILD) == Some(REBUILD_ACCEPT_LOSS),
         tls: pod.spec.as_ref().and_then(tls_of),
+        listeners: pod.spec.as_ref().map(listeners_of).unwrap_or_default(),
         enforces_users: pod.spec.as_ref().is_some_and(enforces_auth),
         signs: pod.spec.as_ref().and_then(password_rotation_of),
         server: None,
@@ -432,6 +433,10 @@ fn observed_console(deployment: &Deployment, pods: &[Pod]) -> ObservedConsole {
         .filter_map(failure_reason);
     ObservedConsole {
         available: status.and_then(|status| status.available_replicas) > Some(0),
+        is_rolling: status.is_none_or(|status| {
+            status.observed_generation < deployment.metadata.generation
+                || status.updated_replicas < status.replicas
+        }),
         trouble: troubles.next().or_else(refused),
     }
 }

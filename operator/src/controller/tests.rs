@@ -832,6 +832,8 @@ async fn a_spec_with_an_unknown_field_changes_nothing_and_keeps_its_status() {
     );
     assert_eq!(condition(&fake, "demo", "Ready").0, "False");
     assert_eq!(condition(&fake, "demo", "Progressing"), progressing);
+    assert_eq!(condition(&fake, "demo", "Degraded").1, "NotReadable");
+    assert_eq!(condition(&fake, "demo", "Available").0, "Unknown");
     before["conditions"] = status()["conditions"].take();
     before["observedGeneration"] =
         fake.get("rocketclusters", "demo").unwrap()["metadata"]["generation"].take();

@@ -197,8 +197,7 @@ mod tests {
             (
                 "{mode: multi-master, listeners: [{name: public, type: LoadBalancer}]}",
                 vec![
-                    "restart one at a time, because of externalListeners, pod settings: demo-broker-0-0, demo-broker-1-0",
-                    "restart one at a time, because of externalListeners, pod settings: demo-namesrv-0, demo-namesrv-1",
+                    "restart one at a time, because of pod settings: demo-broker-0-0, demo-broker-1-0, demo-namesrv-0, demo-namesrv-1",
                 ],
             ),
         ] {

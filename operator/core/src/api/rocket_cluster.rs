@@ -78,6 +78,9 @@ pub const MAX_NAME_LENGTH: usize = 41;
         .message("spec.nameServer.storage.size: a volume cannot shrink"),
     validation = Rule::new("(has(self.spec.clusterName) ? self.spec.clusterName : self.metadata.name) == (has(oldSelf.spec.clusterName) ? oldSelf.spec.clusterName : oldSelf.metadata.name)")
         .message("spec.clusterName cannot be changed: clients, tools and the brokers' stores know the cluster by it"),
+    // One that was removed too early can be put back.
+    validation = Rule::new("!has(self.spec.bootstrap) || !has(self.spec.bootstrap.migration) || (has(oldSelf.spec.bootstrap) && has(oldSelf.spec.bootstrap.migration)) || (has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.reason == 'MigrationNotFinished'))")
+        .message("spec.bootstrap.migration is for a new cluster, because existing data is never replaced: create another RocketCluster"),
 )]
 #[x_kube(
     validation = Rule::new("(self.mode == 'dledger') == (oldSelf.mode == 'dledger')").field_path(".mode")
@@ -102,8 +105,6 @@ pub const MAX_NAME_LENGTH: usize = 41;
         .message("tls of a listener needs spec.security.tls, which has the certificate; with mode Permissive there, clients inside need no TLS"),
     validation = Rule::new("!has(self.bootstrap) || !has(self.bootstrap.restore) || (has(oldSelf.bootstrap) && has(oldSelf.bootstrap.restore))")
         .message("spec.bootstrap.restore is for a new cluster, because existing data is never replaced: create another RocketCluster"),
-    validation = Rule::new("!has(self.bootstrap) || !has(self.bootstrap.migration) || (has(oldSelf.bootstrap) && has(oldSelf.bootstrap.migration))")
-        .message("spec.bootstrap.migration is for a new cluster, because existing data is never replaced: create another RocketCluster"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RocketClusterSpec {
@@ -378,7 +379,7 @@ pub struct BrokerSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disruption_budget: Option<DisruptionBudgetSpec>,
     /// Resource requests and limits of a broker. Default: requests of 100m and 128Mi, and a memory
-    /// limit of 1Gi, or four times config.memoryBudgetBytes if that is more.
+    /// limit of 1Gi, or four times config.memoryBudgetBytes or config.tailRingBytes if that is more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
     /// Settings of the pods.

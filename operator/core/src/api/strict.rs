@@ -66,7 +66,8 @@ impl<'de> Deserializer<'de> for Field<'de> {
         let path = &self.path;
         let result = match self.value {
             Value::Object(fields) => {
-                let fields = (fields.iter())
+                // The API server drops a `null` only where the definition has its field.
+                let fields = (fields.iter().filter(|(_, value)| !value.is_null()))
                     .map(|(name, value)| (&**name, self.child(value, format!("{path}.{name}"))));
                 MapDeserializer::new(fields).deserialize_any(visitor)
             }
@@ -82,7 +83,7 @@ impl<'de> Deserializer<'de> for Field<'de> {
 
     /// A struct asks for this to skip the value of a field that it does not have.
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        if self.path.starts_with(".spec.") && !self.value.is_null() {
+        if self.path.starts_with(".spec.") {
             return self.locate(Err(Error::custom("unknown field")));
         }
         visitor.visit_unit()
@@ -170,6 +171,16 @@ mod tests {
                 "{error}"
             );
         }
+    }
+
+    #[test]
+    fn a_value_that_a_template_left_empty_is_absent() {
+        let [with, without] = [
+            json!({"cpu": null, "memory": "1Gi"}),
+            json!({"memory": "1Gi"}),
+        ]
+        .map(|limits| read(json!({"resources": {"limits": limits}})).unwrap());
+        assert_eq!(with, without);
     }
 
     #[test]

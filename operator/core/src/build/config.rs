@@ -6,9 +6,8 @@ use std::fmt::Write as _;
 use config::properties::DYNAMIC_MARK;
 
 use super::{
-    BROKER_GRPC_PORT, BROKER_HA_PORT, BROKER_HTTP_PORT, BROKER_PORT, BROKER_RAFT_PORT,
-    ClusterComponent, DATA_DIR, NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT, STORE_DIR,
-    configured_role, failover, listeners, names,
+    BROKER_GRPC_PORT, BROKER_HA_PORT, BROKER_HTTP_PORT, BROKER_PORT, BROKER_RAFT_PORT, DATA_DIR,
+    NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT, STORE_DIR, configured_role, failover, names,
 };
 use crate::api::{BrokerStatusRole, ClusterMode};
 use crate::keys;
@@ -24,7 +23,6 @@ pub fn name_server_conf(cluster: &ValidatedClusterSpec, ordinal: i32) -> String 
             format!("{DATA_DIR}/namesrv/kvConfig.json"),
         ),
     ];
-    pairs.extend(listeners::key(cluster, ClusterComponent::NameServer));
     // Otherwise a broker that was away while a topic was deleted would bring it back. The user may
     // change this.
     if !cluster
@@ -99,7 +97,6 @@ pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> 
             cluster.broker.shutdown_drain_ms.to_string(),
         ),
     ]);
-    pairs.extend(listeners::key(cluster, ClusterComponent::Broker));
     if cluster.mode != ClusterMode::DLedger {
         pairs.push(("haListenPort".to_owned(), BROKER_HA_PORT.to_string()));
     }

@@ -1,19 +1,25 @@
 //! What listeners add to a cluster: ports of the containers, a key of the servers, and Services.
 
 use ::config::listeners::{ExternalListener, ExternalListeners};
-use k8s_openapi::api::core::v1::{ContainerPort, Service, ServicePort, ServiceSpec};
+use ::config::properties::environment_name;
+use k8s_openapi::api::core::v1::{
+    ContainerPort, EnvVar, PodSpec, Service, ServicePort, ServiceSpec,
+};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt as _;
 
 use super::{
     BROKER_GRPC_PORT, BROKER_PORT, BROKER_VIP_PORT, ClusterComponent, LABEL_LISTENER,
-    NAME_SERVER_PORT, broker_service, grpc_bootstrap_service, name_server_service, names,
+    LABEL_LISTENER_TYPE, NAME_SERVER_PORT, broker_service, grpc_bootstrap_service,
+    name_server_service, names,
 };
 use crate::api::{
     HOST_PLACEHOLDER, ListenerSpec, ListenerType, MAX_LISTENERS, SecurityEnforcementMode,
 };
 use crate::ports::{container_ports, numbered_ports};
 use crate::validate::ValidatedClusterSpec;
+
+const KEY: &str = "externalListeners";
 
 /// The ends of the names of a listener's ports in a container.
 const MAIN: &str = "main";
@@ -68,11 +74,12 @@ pub(super) fn admitted_ports(cluster: &ValidatedClusterSpec) -> impl Iterator<It
     all.flat_map(|own| [own.fast, own.grpc, own.main])
 }
 
-/// The key `externalListeners` of a server, if the cluster has any.
-pub(super) fn key(
+/// The key `externalListeners` of a server, if the cluster has any. It must match the ports of the
+/// pod, so it is not in the file, which a container reads again when it restarts.
+pub(super) fn environment(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
-) -> Option<(String, String)> {
+) -> Option<EnvVar> {
     let number = |port: i32| u16::try_from(port).unwrap_or_default();
     let entry = |(position, listener): (i32, &ListenerSpec)| ExternalListener {
         name: listener.name.clone(),
@@ -84,7 +91,20 @@ pub(super) fn key(
         requires_tls: (listener.tls).map(|tls| tls.mode == SecurityEnforcementMode::Enforcing),
     };
     let all = ExternalListeners((0..).zip(&cluster.listeners).map(entry).collect());
-    (!all.0.is_empty()).then(|| ("externalListeners".to_owned(), all.to_string()))
+    (!all.0.is_empty() && component != ClusterComponent::Console).then(|| EnvVar {
+        name: environment_name(KEY),
+        value: Some(all.to_string()),
+        value_from: None,
+    })
+}
+
+/// The listeners that a pod was made with.
+pub fn listeners_of(pod: &PodSpec) -> Vec<ExternalListener> {
+    let name = environment_name(KEY);
+    let mut variables = (pod.containers.iter().take(1)).flat_map(|own| own.env.iter().flatten());
+    let value = variables.find(|env| env.name == name);
+    let all = value.and_then(|env| ExternalListeners::parse(env.value.as_deref()?));
+    all.unwrap_or_default().0
 }
 
 /// The Services of a listener. With HostPort none is needed.
@@ -142,7 +162,10 @@ fn derive_service(
 ) -> Service {
     let name = service.name_any();
     service.metadata.name = Some(names::listener_service(&name, &listener.name));
-    (service.labels_mut()).insert(LABEL_LISTENER.to_owned(), listener.name.clone());
+    service.labels_mut().extend([
+        (LABEL_LISTENER.to_owned(), listener.name.clone()),
+        (LABEL_LISTENER_TYPE.to_owned(), kind.to_owned()),
+    ]);
     let of_broker = listener
         .broker(&name)
         .into_iter()

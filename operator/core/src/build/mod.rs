@@ -43,6 +43,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt as _;
+pub use listeners::listeners_of;
 pub use security::{enforces_auth, password_rotation_of, tls_of};
 pub(crate) use stateful_set::retention;
 
@@ -82,6 +83,8 @@ pub const LABEL_CLUSTER: &str = "rocketcluster.io/cluster";
 pub const LABEL_GROUP: &str = "rocketcluster.io/group";
 /// The listener to which a Service belongs.
 pub const LABEL_LISTENER: &str = "rocketcluster.io/listener";
+/// Beside [`LABEL_LISTENER`]: the type of the Service, for those who read only its metadata.
+pub const LABEL_LISTENER_TYPE: &str = "rocketcluster.io/listener-type";
 /// `namesrv`, `broker` or `console`.
 pub const LABEL_COMPONENT: &str = "rocketcluster.io/component";
 /// The label in which Kubernetes gives the name of a StatefulSet's pod.

@@ -131,6 +131,7 @@ fn container(pod: &PodTemplateParams<'_>) -> Container {
     {
         env.push(from_field(&environment_name("brokerIP2"), "status.podIP"));
     }
+    env.extend(listeners::environment(pod.cluster, pod.component));
     // A user may give the console another user.
     let given = |name: &String| pod.overrides.env.iter().any(|env| env.name == *name);
     let of_security = security::environment(pod.cluster, pod.component);

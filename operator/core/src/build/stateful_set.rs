@@ -30,13 +30,15 @@ const MIN_BROKER_MEMORY_LIMIT_MIB: u64 = 1_024;
 /// A server's memory budget is a quarter of its limit (`docs/memory.md`).
 const MEMORY_LIMIT_PER_BUDGET: u64 = 4;
 
-/// The default limit, which also has room for a budget that the user has set.
+/// The default limit, which also has room for a budget and a ring buffer that the user has set.
 fn broker_memory_limit_mib(cluster: &ValidatedClusterSpec) -> u64 {
-    let budget = cluster.broker.config.get("memoryBudgetBytes");
-    let budget: u64 = budget
-        .and_then(|bytes| bytes.trim().parse().ok())
-        .unwrap_or(0);
-    (budget.div_ceil(1 << 20) * MEMORY_LIMIT_PER_BUDGET).max(MIN_BROKER_MEMORY_LIMIT_MIB)
+    let mib = |key: &str| {
+        let bytes = cluster.broker.config.get(key);
+        let bytes: Option<u64> = bytes.and_then(|bytes| bytes.trim().parse().ok());
+        bytes.unwrap_or(0).div_ceil(1 << 20)
+    };
+    let largest = mib("memoryBudgetBytes").max(mib("tailRingBytes"));
+    (largest * MEMORY_LIMIT_PER_BUDGET).max(MIN_BROKER_MEMORY_LIMIT_MIB)
 }
 
 /// The grace period of a broker's pod.

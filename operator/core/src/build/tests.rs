@@ -869,14 +869,9 @@ fn the_services_of_a_listener_lead_to_its_own_ports() {
         let mut ports = pod["containers"][0]["ports"].as_array().unwrap().iter();
         ports.find(|port| port["name"] == *name).unwrap().clone()
     };
-    for (set, service, pod) in [
-        (0, "demo-namesrv", "demo-namesrv-0"),
-        (1, "demo-broker-0-0", "demo-broker-0-0"),
-    ] {
-        let conf = objects.config_of(pod).unwrap();
-        let key = conf
-            .lines()
-            .find_map(|line| line.strip_prefix("externalListeners="));
+    for (set, service) in [(0, "demo-namesrv"), (1, "demo-broker-0-0")] {
+        let template = &objects.stateful_sets[set].spec.as_ref().unwrap().template;
+        let entries = listeners_of(template.spec.as_ref().unwrap());
         for (name, tls) in [
             ("vpn", ""),
             ("public", ",tls=enforcing"),
@@ -898,8 +893,8 @@ fn the_services_of_a_listener_lead_to_its_own_ports() {
                 _ => panic!("{targets:?}"),
             };
             assert!(
-                key.unwrap().split(';').any(|entry| entry == expected),
-                "{conf}"
+                entries.iter().any(|entry| entry.to_string() == expected),
+                "{entries:?}"
             );
         }
     }
@@ -982,6 +977,10 @@ fn the_default_memory_limit_of_a_broker_fits_its_budget() {
         (
             json!({"config": {"memoryBudgetBytes": 1 << 30}}),
             json!("4096Mi"),
+        ),
+        (
+            json!({"config": {"tailRingBytes": 512 << 20}}),
+            json!("2048Mi"),
         ),
         (
             json!({"resources": {"requests": {"memory": "2Gi"}}}),

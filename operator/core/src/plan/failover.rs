@@ -53,7 +53,7 @@ pub fn recorded_controllers(cluster: &str, observed: &ObservedCluster) -> Option
     (recorded.or_else(in_file)).filter(|count| (1..=crate::api::MAX_NAME_SERVERS).contains(count))
 }
 
-fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverStage {
+pub(super) fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverStage {
     let is_on = |ordinal| file_value(observed, set, ordinal, ENABLE_CONTROLLER_MODE).is_some();
     let recorded = observed.records.get(set).map(|r| r.failover_stage);
     match recorded.filter(|stage| *stage != FailoverStage::Off) {

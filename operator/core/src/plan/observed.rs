@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use config::listeners::ExternalListener;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
@@ -190,6 +191,8 @@ impl ObservedClaim {
 pub struct ObservedConsole {
     /// One of its pods can be reached.
     pub available: bool,
+    /// Its Deployment is still replacing pods, or Kubernetes has not seen its last change.
+    pub is_rolling: bool,
     /// Why its newest pod is not created or does not run.
     pub trouble: Option<String>,
 }
@@ -227,6 +230,8 @@ pub struct ObservedPod {
     pub accepts_loss: bool,
     /// The certificates that it was made with.
     pub tls: Option<ValidatedTlsSpec>,
+    /// The listeners that it was made with.
+    pub listeners: Vec<ExternalListener>,
     /// Whether its broker refuses requests without a user.
     pub enforces_users: bool,
     /// As whom its broker signs its requests.
@@ -244,6 +249,11 @@ const VOLUME_OUT_OF_REACH: [&str; 4] = [
 ];
 
 impl ObservedPod {
+    /// Its entry for this listener, if it has the ports of one with that name.
+    pub fn listener(&self, name: &str) -> Option<&ExternalListener> {
+        self.listeners.iter().find(|own| own.name == name)
+    }
+
     /// It gets no node, because its volume is on one that is gone or takes no pod.
     pub fn is_stranded(&self) -> bool {
         let trouble = self.trouble.as_deref().unwrap_or_default();

@@ -8,6 +8,7 @@
 //! that is possible the group keeps its recorded pool, because its volumes may not be able to follow
 //! its pods to other nodes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::gate::{GatedStep, SafetyGate};
@@ -18,9 +19,11 @@ use super::{
     desired_pods, failover, scaling,
 };
 use crate::api::ClusterMode;
-use crate::build::ANNOTATION_STORAGE_CLASS;
+use crate::build::{ANNOTATION_STORAGE_CLASS, CLAIM};
 use crate::names;
-use crate::validate::{BrokerPool, PREFERRED_LEADER, ValidatedClusterSpec};
+use crate::validate::{
+    BrokerPool, FailoverStage, PREFERRED_LEADER, ValidatedClusterSpec, size_bytes,
+};
 
 /// Why a pod with a replaced volume restarts.
 pub(super) const RESTART_REASON: &str = "it gets a volume of another storage class";
@@ -33,11 +36,16 @@ pub(super) struct PoolChangePlan {
 }
 
 impl ObservedClaim {
+    /// The class in the template from which it was made, which is empty for the default class;
+    /// `None` if somebody else has made it.
+    fn asked_class(&self) -> Option<&String> {
+        (self.metadata.annotations.as_ref()?).get(ANNOTATION_STORAGE_CLASS)
+    }
+
     /// Whether it was made for another class. A claim that somebody else has made is left alone.
     fn has_other_class(&self, wanted: Option<&str>) -> bool {
-        let mut annotations = self.metadata.annotations.iter();
-        let asked = annotations.find_map(|all| all.get(ANNOTATION_STORAGE_CLASS));
-        asked.is_some_and(|asked| asked != wanted.unwrap_or_default())
+        self.asked_class()
+            .is_some_and(|asked| asked != wanted.unwrap_or_default())
             && (wanted.is_none() || self.storage_class_name.as_deref() != wanted)
     }
 }
@@ -48,9 +56,10 @@ pub(super) fn recall(
     observed: &ObservedCluster,
 ) -> PoolChangePlan {
     let mut plan = PoolChangePlan::default();
+    // A pod that restarts before its turn may not reach its volume, so only one group is exposed.
+    let mut moving = moving_group(cluster, observed);
     for group in scaling::existing_groups(cluster, observed) {
-        let record = observed.group_record(&cluster.name, group);
-        let recorded = record.and_then(|record| record.pool.as_ref());
+        let recorded = recorded_pool(cluster, observed, group);
         if !cluster.broker.desired_groups.contains(&group) {
             match recorded.map(|recorded| current_version(cluster, recorded)) {
                 Some(pool) => drop(cluster.broker.groups.insert(group, pool)),
@@ -58,32 +67,97 @@ pub(super) fn recall(
             }
             continue;
         }
-        let class = cluster.broker.pool(group).storage_class_name.clone();
-        let others = claims_of_other_class(cluster, observed, group, class.as_deref());
-        let has_data = others.iter().any(|(pod, claim)| {
-            let is_wanted = names::ordinal_of(pod) < Some(cluster.broker.replicas_per_group);
-            is_wanted && claim.volume.is_some()
-        });
-        let has_begun = recorded.is_none_or(|recorded| recorded.storage_class_name == class);
-        let name = cluster.broker.name(group);
-        if let Some(remedy) = obstacle(cluster).filter(|_| has_data) {
-            plan.refusal.get_or_insert(RejectedSpecChange {
-                reason: RefusalReason::StorageClassChangeRefused,
+        let mut pool = cluster.broker.pool(group);
+        let class = pool.storage_class_name.clone();
+        let mut volumes = GroupVolumes::observe(cluster, observed, group, class.as_deref());
+        let is_recorded = recorded.is_none_or(|recorded| recorded.storage_class_name == class);
+        // A group that has both classes, as after a revert, can only go on.
+        let has_begun = is_recorded || volumes.is_mixed();
+        let (name, size) = (
+            cluster.broker.name(group),
+            cluster.broker.storage_of(group).size,
+        );
+        // A copy on a smaller volume would delete unread messages, and still count as in sync.
+        let least = (volumes.smallest_size())
+            .filter(|least| volumes.has_to_move() && size_bytes(least) > size_bytes(&size));
+        let foreign = (volumes.foreign_claim(class.as_deref())).filter(|_| !has_begun);
+        let refusal = if let Some(least) = least {
+            Arc::make_mut(&mut pool).size = Some(least.clone());
+            Some(RejectedSpecChange {
+                reason: RefusalReason::VolumeCannotShrink,
                 message: format!(
-                    "{name} keeps the storage class of its volumes, because its master cannot hand over. Remedy: {remedy}; or give the pool other numbers with firstGroup, so that this group is drained"
+                    "the volumes of {name} have {least}, and smaller ones of another class may not hold its messages: set storage.size to {least} or more"
                 ),
-            });
-        } else if !has_data || has_begun || elects_now(cluster, observed, group) {
-            let pods = others.into_iter().map(|(pod, _)| pod.clone());
-            cluster.broker.replaced_volumes.extend(pods);
-            continue;
-        } else if !cluster.hibernated {
-            let why = format!("{name} changes its storage class when it has an elected master");
-            plan.waiting.get_or_insert(why);
+            })
+        } else if let Some(pod) = foreign {
+            let remedy = format!(
+                "`kubectl annotate pvc {CLAIM}-{pod} {ANNOTATION_STORAGE_CLASS}=other` lets the operator delete it"
+            );
+            Some(class_refusal(
+                &name,
+                "somebody else has made one of its claims",
+                &remedy,
+            ))
+        } else {
+            let remedy = obstacle(cluster).filter(|_| volumes.has_to_move());
+            remedy.map(|remedy| class_refusal(&name, "its master cannot hand over", remedy))
+        };
+        let is_its_turn = moving.is_none_or(|moving| moving == group);
+        let may_begin = refusal.is_none()
+            && (!volumes.has_to_move() || is_its_turn && elects_now(cluster, observed, group));
+        if let Some(recorded) = recorded.filter(|_| !has_begun && !may_begin) {
+            if refusal.is_none() && !cluster.hibernated {
+                plan.waiting.get_or_insert(format!(
+                    "{name} changes its storage class when it has an elected master, and no other group is moving"
+                ));
+            }
+            pool = Arc::new(recorded.clone());
+            let class = recorded.storage_class_name.as_deref();
+            volumes = GroupVolumes::observe(cluster, observed, group, class);
         }
-        (cluster.broker.groups).extend(recorded.map(|pool| (group, Arc::new(pool.clone()))));
+        if !volumes.has_to_move() || is_configured_to_elect(cluster, observed, group) {
+            moving = moving.or(volumes.has_to_move().then_some(group));
+            cluster.broker.replaced_volumes.extend(volumes.replaced);
+        }
+        cluster.broker.groups.insert(group, pool);
+        plan.refusal = plan.refusal.or(refusal);
     }
     plan
+}
+
+fn class_refusal(group: &str, cause: &str, remedy: &str) -> RejectedSpecChange {
+    RejectedSpecChange {
+        reason: RefusalReason::StorageClassChangeRefused,
+        message: format!(
+            "{group} cannot move to another storage class, because {cause}. Remedy: {remedy}; or give the pool other numbers with firstGroup, so that this group is drained"
+        ),
+    }
+}
+
+fn recorded_pool<'a>(
+    cluster: &ValidatedClusterSpec,
+    observed: &'a ObservedCluster,
+    group: i32,
+) -> Option<&'a BrokerPool> {
+    observed.group_record(&cluster.name, group)?.pool.as_ref()
+}
+
+/// A running group that has its new pool, and volumes that are still to be replaced.
+pub(super) fn moving_group(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> Option<i32> {
+    observed.groups().find(|&group| {
+        let runs = |pod: &ObservedPod| {
+            pod.ready && !pod.terminating && names::group_of(&pod.name) == Some(group)
+        };
+        recorded_pool(cluster, observed, group).is_some_and(|pool| {
+            let class = pool.storage_class_name.as_deref();
+            GroupVolumes::observe(cluster, observed, group, class).has_to_move()
+        }) && cluster.broker.desired_groups.contains(&group)
+            && is_configured_to_elect(cluster, observed, group)
+            && observed.pods.iter().any(runs)
+    })
 }
 
 /// A recorded pool as the spec has it now, so that a group that is being drained can be repaired.
@@ -95,18 +169,64 @@ fn current_version(cluster: &ValidatedClusterSpec, recorded: &BrokerPool) -> Arc
     same.map_or_else(|| Arc::new(recorded.clone()), Arc::clone)
 }
 
-/// With their pods. A deleted claim counts while its pod keeps it.
-fn claims_of_other_class<'a>(
-    cluster: &ValidatedClusterSpec,
-    observed: &'a ObservedCluster,
-    group: i32,
-    class: Option<&str>,
-) -> Vec<(&'a String, &'a ObservedClaim)> {
-    let claims = observed.all_claims_of(&names::broker_group(&cluster.name, group));
-    Vec::from_iter(claims.filter(|(pod, claim)| {
-        claim.has_other_class(class)
-            && (!claim.is_terminating() || observed.claim_holder(pod).is_some())
-    }))
+/// The claims of a group, compared with a storage class.
+struct GroupVolumes<'a> {
+    /// The bound claims of the brokers that stay, by pod.
+    bound: BTreeMap<&'a String, &'a ObservedClaim>,
+    /// The pods with a claim of another class, bound or not.
+    replaced: BTreeSet<String>,
+}
+
+impl<'a> GroupVolumes<'a> {
+    fn observe(
+        cluster: &ValidatedClusterSpec,
+        observed: &'a ObservedCluster,
+        group: i32,
+        class: Option<&str>,
+    ) -> Self {
+        let claims = observed.all_claims_of(&names::broker_group(&cluster.name, group));
+        // A deleted claim counts while its pod keeps it.
+        let mut claims = BTreeMap::from_iter(claims.filter(|(pod, claim)| {
+            !claim.is_terminating() || observed.claim_holder(pod).is_some()
+        }));
+        let others = claims
+            .iter()
+            .filter(|(_, claim)| claim.has_other_class(class));
+        let replaced = others.map(|(pod, _)| (*pod).clone()).collect();
+        claims.retain(|pod, claim| {
+            names::ordinal_of(pod) < Some(cluster.broker.replicas_per_group)
+                && claim.volume.is_some()
+        });
+        Self {
+            bound: claims,
+            replaced,
+        }
+    }
+
+    /// Whether messages are on a volume of another class.
+    fn has_to_move(&self) -> bool {
+        self.bound.keys().any(|pod| self.replaced.contains(*pod))
+    }
+
+    fn is_mixed(&self) -> bool {
+        let mut claims = self.bound.iter();
+        self.has_to_move()
+            && claims
+                .any(|(pod, claim)| !self.replaced.contains(*pod) && claim.asked_class().is_some())
+    }
+
+    fn smallest_size(&self) -> Option<&'a String> {
+        (self.bound.values().map(|claim| &claim.size)).min_by_key(|size| size_bytes(size))
+    }
+
+    /// The pod of a claim that the operator has not made, unless it is known to have this class.
+    fn foreign_claim(&self, class: Option<&str>) -> Option<&'a String> {
+        let found = self.bound.iter().find(|(_, claim)| {
+            claim.asked_class().is_none()
+                && (class.is_none() || claim.storage_class_name.as_deref() != class)
+        });
+        found.map(|(pod, _)| *pod)
+    }
 }
 
 /// What the user has to change so that a master can hand over for good.
@@ -126,12 +246,24 @@ pub(super) fn obstacle(cluster: &ValidatedClusterSpec) -> Option<&'static str> {
     }
 }
 
+/// Whether the files of the group have an election. Failover is not turned off while pods are
+/// outdated, so this lasts until a move has ended.
+fn is_configured_to_elect(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: i32,
+) -> bool {
+    let stage = || failover::recorded_stage(observed, &names::broker_group(&cluster.name, group));
+    cluster.mode == ClusterMode::DLedger || matches!(stage(), FailoverStage::On(_))
+}
+
 /// Whether the group runs, and none of its brokers has yet to restart for failover.
 fn elects_now(cluster: &ValidatedClusterSpec, observed: &ObservedCluster, group: i32) -> bool {
     let pods = || (observed.pods.iter()).filter(|pod| names::group_of(&pod.name) == Some(group));
     let is_dledger = cluster.mode == ClusterMode::DLedger;
     let elects = |pod: &ObservedPod| is_dledger || pod.runs_failover() == Some(true);
     !cluster.hibernated
+        && is_configured_to_elect(cluster, observed, group)
         && pods().any(|pod| pod.ready && elects(pod))
         && pods().all(|pod| elects(pod) || pod.server.is_none())
 }

@@ -102,9 +102,15 @@ pub(crate) fn stranded_remedy(
     } else {
         (REBUILD_ACCEPT_LOSS, Vec::from_iter(losses).join(", and "))
     };
+    let replaced = &cluster.broker.replaced_volumes;
+    let remedy = if stranded.iter().any(|wanted| replaced.contains(&wanted.pod)) {
+        "let their pool run there, too, until it has its new volumes"
+    } else {
+        "bring it back, or make room there"
+    };
     let pods = Vec::from_iter(stranded.into_iter().map(|wanted| wanted.pod)).join(" ");
     Some(format!(
-        "volumes are on a node or in a zone that takes no pod now: bring it back, or make room there. If it is gone for good, `kubectl annotate pod {pods} {ANNOTATION_REBUILD}={value} --overwrite` gives these pods empty volumes elsewhere, and {cost}"
+        "volumes are on a node or in a zone that takes no pod now: {remedy}. If it is gone for good, `kubectl annotate pod {pods} {ANNOTATION_REBUILD}={value} --overwrite` gives these pods empty volumes elsewhere, and {cost}"
     ))
 }
 

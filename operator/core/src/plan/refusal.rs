@@ -36,7 +36,7 @@ pub enum RefusalReason {
     RolledBack,
     /// A Secret does not have what the cluster needs.
     SecretNotUsable,
-    /// A group keeps its volumes, because no other broker can become its master.
+    /// A group keeps its volumes, because its master cannot hand over, or a claim is foreign.
     StorageClassChangeRefused,
     /// An old master does not take a key.
     TakeoverRefused,

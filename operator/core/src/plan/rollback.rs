@@ -111,13 +111,18 @@ impl RevertibleSettings {
         let mut pools: Vec<RevertiblePool> = Vec::new();
         for (group, pool) in broker.groups.iter().filter(|_| is_broker) {
             match pools.last_mut() {
-                Some(last) if last.name == pool.name && last.settings == pool.pod_settings => {
+                Some(last)
+                    if last.name == pool.name
+                        && last.settings == pool.pod_settings
+                        && last.storage_class_name == pool.storage_class_name =>
+                {
                     last.groups.insert(*group);
                 }
                 _ => pools.push(RevertiblePool {
                     name: pool.name.clone(),
                     groups: BTreeSet::from([*group]),
                     settings: pool.pod_settings.clone(),
+                    storage_class_name: pool.storage_class_name.clone(),
                 }),
             }
         }
@@ -204,6 +209,16 @@ impl RevertibleSettings {
             parts.find(|(name, hash)| self.irreversible.get(*name) != Some(hash))
         {
             return Some(name);
+        }
+        // The former nodes may not reach volumes of the new class.
+        let has_moved = |old: &RevertiblePool| {
+            (new.pools.iter()).any(|new| {
+                old.storage_class_name != new.storage_class_name
+                    && !old.groups.is_disjoint(&new.groups)
+            })
+        };
+        if self.pools.iter().any(has_moved) {
+            return Some("the storage class");
         }
         // Whatever the pods no longer get may be a credential that was revoked.
         let mut volumes = self

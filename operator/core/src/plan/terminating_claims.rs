@@ -26,7 +26,15 @@ pub fn postpone_stops(
     let groups = (observed.groups()).map(|group| names::broker_group(&cluster.name, group));
     let stays_awake = (groups.chain([name_servers.clone()]))
         .take_while(|_| cluster.hibernated)
-        .find_map(|set| blocker(&set));
+        .find_map(|set| blocker(&set))
+        .or_else(|| {
+            // Its pods would wake up on nodes that may not reach their volumes.
+            let group = cluster
+                .hibernated
+                .then(|| super::pools::moving_group(cluster, observed))??;
+            let name = cluster.broker.name(group);
+            Some(format!("{name} is moving to another storage class"))
+        });
     let kept = (observed.running_size(&name_servers))
         .filter(|size| *size > cluster.name_server.replicas)
         .and_then(|size| Some((size, blocker(&name_servers)?)));

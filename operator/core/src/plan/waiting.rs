@@ -34,7 +34,7 @@ pub enum WaitReason {
     Fence,
     /// A Secret of the spec cannot be used.
     Secret,
-    /// Kubernetes has not seen the last change of a StatefulSet.
+    /// Kubernetes has not seen the last change of a StatefulSet or of the console.
     Revision,
     VolumeExpansion,
     /// An address of a listener is missing.

@@ -24,7 +24,7 @@ fn is_available(observed: &ObservedCluster) -> bool {
     observed.console.as_ref().is_some_and(|c| c.available)
 }
 
-/// The wait for the console, while it should run and does not.
+/// The wait for the console, while it does not run as requested.
 pub(super) fn wait(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -32,7 +32,8 @@ pub(super) fn wait(
     now: &Time,
 ) -> Option<ClusterWaitStatus> {
     let is_wanted = cluster.console.is_some() && !cluster.hibernated && !cluster.paused;
-    (is_wanted && !is_available(observed)).then(|| {
+    let is_rolling = observed.console.as_ref().is_some_and(|c| c.is_rolling);
+    (is_wanted && (is_rolling || !is_available(observed))).then(|| {
         let name = names::console(&cluster.name);
         let message = match failure_reason(cluster, observed) {
             Some(trouble) => trouble,

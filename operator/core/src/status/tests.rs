@@ -489,6 +489,7 @@ fn a_console_is_told_and_does_not_decide_whether_the_cluster_is_available() {
     );
     observed.console = Some(ObservedConsole {
         available: false,
+        is_rolling: false,
         trouble: Some("ImagePullBackOff: no such image".to_owned()),
     });
     let failing = says(&observed, Some(&first), &minute(6));
@@ -497,6 +498,7 @@ fn a_console_is_told_and_does_not_decide_whether_the_cluster_is_available() {
 
     observed.console = Some(ObservedConsole {
         available: true,
+        is_rolling: false,
         trouble: None,
     });
     let up = says(&observed, Some(&failing), &minute(7));

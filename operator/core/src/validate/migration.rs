@@ -212,6 +212,10 @@ mod tests {
             moving.validate_cel_update(&plain).is_err()
                 && plain.validate_cel_update(&moving).is_ok()
         );
+        let mut too_early = plain.clone();
+        let stalled = json!({"type": "Stalled", "status": "True", "reason": "MigrationNotFinished", "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z"});
+        too_early.status = serde_json::from_value(json!({"conditions": [stalled]})).unwrap();
+        assert!(moving.validate_cel_update(&too_early).is_ok());
         assert!(
             object("multi-master", json!({"names": ["a"]}))
                 .validate_cel_update(&plain)

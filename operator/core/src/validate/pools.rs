@@ -1,6 +1,7 @@
 //! `spec.broker.groups` and `spec.broker.pools`: which broker groups there are, and what each has.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ResourceRequirements;
@@ -18,8 +19,6 @@ pub struct BrokerPool {
     /// Empty for the one pool of a spec without `pools`.
     pub name: String,
     pub first_group: i32,
-    /// `spec.broker.groups` is the number of its groups.
-    pub is_scaled: bool,
     pub size: Option<String>,
     /// Its own, or that of `spec.broker.storage`; `None` is the default class.
     pub storage_class_name: Option<String>,
@@ -34,8 +33,13 @@ pub struct PoolPodSettings {
     pub placement: PoolPlacementSpec,
 }
 
-/// The pools, and the pool of each group.
-pub(super) type PoolLayout = (Vec<Arc<BrokerPool>>, BTreeMap<i32, Arc<BrokerPool>>);
+/// The fields of [`ValidatedBrokerSpec`] with the same names.
+#[derive(Default)]
+pub(super) struct PoolLayout {
+    pub(super) pools: Vec<Arc<BrokerPool>>,
+    pub(super) groups: BTreeMap<i32, Arc<BrokerPool>>,
+    pub(super) scaled_groups: Option<Range<i32>>,
+}
 
 impl ValidatedBrokerSpec {
     /// The numbers of the groups, in ascending order.
@@ -98,7 +102,8 @@ fn scaled_groups(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> i32
 pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> PoolLayout {
     let broker = &cluster.spec.broker;
     let scaled = scaled_groups(cluster, problems);
-    let (mut pools, mut groups) = PoolLayout::default();
+    let mut layout = PoolLayout::default();
+    let (pools, groups) = (&mut layout.pools, &mut layout.groups);
     for (at, spec) in broker.pools_or_default().into_iter().enumerate() {
         let path = format!("spec.broker.pools[{at}]");
         if pools.iter().any(|other| other.name == spec.name) {
@@ -121,10 +126,12 @@ pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> 
             let sentence = format!("the pool {} has broker group {group}, too", other.name);
             problems.add(path, sentence);
         }
+        if spec.groups.is_none() {
+            layout.scaled_groups = Some(numbers.clone());
+        }
         let pool = Arc::new(BrokerPool {
             name: spec.name,
             first_group: spec.first_group,
-            is_scaled: spec.groups.is_none(),
             size: spec.storage.size,
             storage_class_name: (spec.storage.storage_class_name)
                 .or_else(|| broker.storage.storage_class_name.clone()),
@@ -144,5 +151,5 @@ pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> 
             "single-master has one broker group; use mode multi-master for more",
         );
     }
-    (pools, groups)
+    layout
 }

@@ -663,7 +663,9 @@ fn what_platforms_add_must_not_collide_with_the_operator() {
             "reach the object store",
         ),
     ] {
-        spec["mode"] = json!("single-master");
+        if spec["mode"].is_null() {
+            spec["mode"] = json!("single-master");
+        }
         let cluster = RocketCluster::new("demo", serde_json::from_value(spec).unwrap());
         let problems = validate(&cluster, &OperatorDefaults::default()).unwrap_err();
         assert!(problems.to_string().contains(says), "{problems}");

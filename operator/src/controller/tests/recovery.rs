@@ -190,3 +190,25 @@ async fn a_refused_label_of_a_claim_is_reported_and_stops_nothing() {
     assert_eq!(reason, "ObjectRefused");
     assert!(message.contains("cannot label data-demo-"), "{message}");
 }
+
+#[tokio::test]
+async fn a_cluster_is_not_ready_until_its_console_has_the_new_settings() {
+    let mut spec = multi_master();
+    spec["console"] = json!({});
+    let (fake, context) = running(spec.clone()).await;
+    spec["console"] = json!({"allowChanges": true});
+    fake.user_applies("demo", spec);
+    let is_ready = async || {
+        reconcile_once(&fake, &context, "demo").await.unwrap();
+        condition(&fake, "demo", "Ready").0 == "True"
+    };
+    assert_eq!([is_ready().await, is_ready().await], [false; 2]);
+    fake.tick();
+    fake.edit("deployments", "demo-console", |deployment| {
+        deployment["status"]["replicas"] = json!(2);
+        deployment["status"]["updatedReplicas"] = json!(1);
+    });
+    assert!(!is_ready().await);
+    fake.tick();
+    assert!(is_ready().await);
+}

@@ -449,3 +449,23 @@ async fn a_listener_is_opened_only_with_the_network_policy_of_the_same_edit() {
     converge(&fake, &context, "demo").await;
     assert!(has_external_service(&fake));
 }
+
+#[tokio::test]
+async fn a_listener_gets_another_type_only_when_all_servers_have_the_security_of_the_same_edit() {
+    let permissive = json!({"tls": {"mode": "Permissive"}});
+    for before in [Value::Null, permissive.clone()] {
+        let inside = json!({"name": "external", "type": "ClusterIP"});
+        let spec = json!({"mode": "single-master", "listeners": [inside], "security": before});
+        let (fake, context) = running(spec).await;
+        let kind =
+            || fake.get("services", "demo-broker-0-0-external").unwrap()["spec"]["type"].take();
+        let mut spec = with_node_ports();
+        spec["security"] = permissive.clone();
+        spec["listeners"][0]["tls"] = json!({});
+        fake.user_applies("demo", spec);
+        nodes::reconcile_times(&fake, &context, 2).await;
+        assert_eq!(kind(), "ClusterIP");
+        converge(&fake, &context, "demo").await;
+        assert_eq!(kind(), "NodePort");
+    }
+}

@@ -1,5 +1,7 @@
 //! Histories about pools that are written by hand, under the same rules.
 
+use operator_core::build::ANNOTATION_STORAGE_CLASS;
+
 use super::accidents::play;
 use super::*;
 
@@ -79,6 +81,7 @@ fn a_group_keeps_its_pool_until_it_elects_its_master() {
             "StorageClassChangeRefused"
         );
         assert_eq!(history.placements(), ["any on any"]);
+        assert_eq!(history.cluster()["status"]["groups"], 1);
         assert!(history.apply_remedy().await);
         history.finish_move().await
     });
@@ -91,6 +94,90 @@ fn a_group_keeps_its_pool_until_it_elects_its_master() {
 }
 
 #[test]
+fn a_group_does_not_move_to_smaller_volumes_or_delete_a_claim_of_somebody_else() {
+    let larger = json!({"broker": {"storage": {"size": "3Gi"}}});
+    play("dledger", larger, async |history| {
+        history.change("broker.pools", moved()).await?;
+        assert_eq!(history.condition("Stalled")["reason"], "VolumeCannotShrink");
+        assert_eq!(history.placements(), ["any on any"; 3]);
+        assert!(history.apply_remedy().await);
+        history.finish_move().await
+    });
+    play("dledger", json!({}), async |history| {
+        let set_class = |history: &History, class: Value| {
+            (history.fake).edit("persistentvolumeclaims", "data-demo-broker-0-1", |claim| {
+                let patch = json!({"metadata": {"annotations": {ANNOTATION_STORAGE_CLASS: class}}});
+                crate::fixtures::merge_patch(claim, &patch);
+            });
+        };
+        set_class(history, Value::Null);
+        history.change("broker.pools", moved()).await?;
+        let message = history.condition("Stalled")["message"].to_string();
+        assert!(
+            message.contains("annotate pvc data-demo-broker-0-1"),
+            "{message}"
+        );
+        assert_eq!(history.placements(), ["any on any"; 3]);
+        set_class(history, json!("other"));
+        history.finish_move().await
+    });
+}
+
+#[test]
+fn a_group_ends_its_move_before_it_hibernates_or_gets_fixed_roles() {
+    let mut two_groups = with_failover();
+    two_groups["broker"]["groups"] = json!(2);
+    for (path, value) in [
+        ("hibernated", json!(true)),
+        ("broker.failover", Value::Null),
+    ] {
+        play("2m-2s-async", two_groups.clone(), async |history| {
+            history.edit_spec("broker.pools", moved());
+            history.step(STEP_TIME).await?;
+            history.edit_spec(path, value);
+            history.wait().await?;
+            history.wait().await?;
+            history.change("hibernated", Value::Null).await?;
+            let now = history.placements();
+            assert_eq!(now[..2], ["ssd on ssd"; 2], "{path}");
+            assert!(!now.contains(&"any on ssd".to_owned()), "{now:?}");
+            history.edit_spec("broker.failover", json!({}));
+            history.finish_move().await
+        });
+    }
+}
+
+#[test]
+fn a_move_is_not_rolled_back_while_its_pod_cannot_start() {
+    play("dledger", json!({}), async |history| {
+        history.fake.state().max_pods = Some(3);
+        history.edit_spec("broker.pools", moved());
+        history.wait().await?;
+        for _ in 0..5 {
+            history.step(IDLE_STEP_TIME).await?;
+        }
+        assert_eq!(history.condition("Stalled")["reason"], "RollbackRefused");
+        history.fake.state().max_pods = None;
+        history.finish_move().await
+    });
+}
+
+#[test]
+fn a_move_that_gets_another_class_ends_with_that_one() {
+    let mistake = json!([{"name": "ssd", "storage": {"storageClassName": "sdd"}}]);
+    for steps in 1..8 {
+        play("dledger", json!({}), async |history| {
+            history.edit_spec("broker.pools", mistake.clone());
+            for _ in 0..steps {
+                history.step(STEP_TIME).await?;
+            }
+            history.edit_spec("broker.pools", moved());
+            history.finish_move().await
+        });
+    }
+}
+
+#[test]
 fn a_move_that_is_reverted_ends_with_the_old_class() {
     for steps in 1..12 {
         play("dledger", json!({}), async |history| {
@@ -99,6 +186,7 @@ fn a_move_that_is_reverted_ends_with_the_old_class() {
                 history.step(STEP_TIME).await?;
             }
             history.edit_spec("broker.pools", Value::Null);
+            history.edit_spec("broker.storage.size", json!("2Gi"));
             history.come_to_rest().await?;
             assert_eq!(history.placements(), ["any on any"; 3]);
             Ok(())

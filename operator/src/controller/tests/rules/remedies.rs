@@ -65,6 +65,13 @@ impl History {
             }
             self.edit_spec("nameServer.replicas", json!(3));
             self.edit_spec("broker.failover", json!({}));
+        } else if let Some(size) = between(message, "messages: set storage.size to ", " or more") {
+            let mut pools = self.spec()["broker"]["pools"].take();
+            for pool in pools.as_array_mut().into_iter().flatten() {
+                pool["storage"]["size"] = json!(size);
+            }
+            self.edit_spec("broker.pools", pools);
+            self.edit_spec("broker.storage.size", json!(size));
         } else if message.contains("free the port") {
             self.fake.state().taken_ports.clear();
         } else if message.contains("take a broker out of spec.broker.fenced") {
