@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::access::AclAccessDenied;
@@ -22,6 +23,9 @@ use crate::replication::ha::{metadata_sync, peer};
 
 /// Size of one part of the response to slaves, in bytes. The last user may exceed it.
 const USER_PAGE_BYTES: u64 = 4 * 1024 * 1024;
+
+/// How long a change waits in a slave that knows no master. It asks the name servers every second.
+const MASTER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl From<AclUserChangeError> for RequestError {
     fn from(failure: AclUserChangeError) -> Self {
@@ -46,6 +50,11 @@ pub(super) async fn change(
     request: RemotingCommand,
     make: fn(&BrokerState, SocketAddr, &RemotingCommand) -> RequestHandlerResult,
 ) -> RequestHandlerResult {
+    // With `haMasterAddress`, a slave is ready before a name server has told it its master.
+    let mut roles = broker.node.role.subscribe();
+    let knows_master =
+        roles.wait_for(|role| role.role != ReplicaRole::Slave || role.master.address.is_some());
+    drop(tokio::time::timeout(MASTER_LOOKUP_TIMEOUT, knows_master).await);
     let role = broker.node.role.current();
     match (role.role, &role.master.address) {
         (ReplicaRole::Master, _) => {

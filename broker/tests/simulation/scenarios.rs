@@ -195,6 +195,27 @@ fn a_synchronous_master_confirms_no_change_while_its_slave_is_silent() {
     });
 }
 
+/// `mqadmin -c` sends the change to slaves, too, which learn of a new master up to a second late.
+#[test]
+fn a_slave_that_starts_before_its_master_forwards_a_change_of_a_user() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let (mut history, master, slave) = start(Mode::FixedAsync, seed);
+        for fault in [
+            Fault::Kill(slave),
+            Fault::Kill(master),
+            Fault::Recover(slave),
+            Fault::WaitMs(2_500),
+            Fault::Recover(master),
+        ] {
+            history.apply(&fault);
+        }
+        let clients = Arc::clone(&history.workload.clients);
+        let address = history.cluster.address(slave);
+        let create = async move { clients.create_user(&address, "first").await };
+        assert!(history.cluster.block_on(create));
+    });
+}
+
 /// The groups are created first: a handover holds a creation, and with it the commit that follows.
 #[test]
 fn a_planned_change_keeps_every_concurrent_offset_commit() {
