@@ -11,6 +11,7 @@ tool_package() {
     cosign) echo cosign=2.6.0 ;;
     etcd) echo etcd=3.4.16 ;;
     helm) echo kubernetes-helm=3.19.0 ;;
+    helm4) echo kubernetes-helm=4.2.0 ;;
     kubectl) echo kubernetes-client=1.34.3 ;;
     kube-* | kubelet) echo kubernetes-server=1.34.3 ;; # depends on kubernetes-node
     mdbook) echo mdbook=0.5.2 ;;

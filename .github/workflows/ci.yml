@@ -109,6 +109,7 @@ jobs:
       with: {go-version: stable, cache-dependency-path: "tests/e2e/clients/go/go.sum"}
     - uses: Swatinem/rust-cache@v2
       with: {key: static}
+    - uses: mamba-org/setup-micromamba@v2
     - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends buildah
     - name: cluster
       run: |

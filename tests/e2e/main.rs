@@ -14,6 +14,7 @@ mod credentials;
 mod deletions;
 mod disaster;
 mod failover;
+mod helm;
 mod kubernetes;
 mod maintenance;
 mod migration;

@@ -28,6 +28,8 @@ prepare() {
     say "Kubernetes"
     "$e2e/cluster/build.sh"
   fi
+  # The chart is tested with Helm 3, and the status of a cluster with the --wait of Helm 4.
+  if E2E_HELM4=$(use_tools helm4 && { command -v helm4 || command -v helm; }); then export E2E_HELM4; fi
   say "the clients' image"
   clients=$("$e2e/clients/image.sh")
 }

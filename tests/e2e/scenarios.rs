@@ -29,6 +29,7 @@ use crate::deletions::{
 };
 use crate::disaster::the_same_file_restores_a_lost_namespace;
 use crate::failover::a_slave_takes_over_from_a_lost_machine;
+use crate::helm::{helm_waits_for_a_cluster, needs_helm4};
 use crate::kubernetes::{
     NamespacedResource, OPERATOR_NAMESPACE, RestartTracker, TestEnvironment, TestNamespace,
     condition, is_ready, pod_incarnations, run, wait_until,
@@ -55,9 +56,9 @@ use crate::scaling::a_group_comes_and_goes_while_messages_flow;
 use crate::security::users_sign_in_and_others_are_refused;
 use crate::spec::{
     an_unknown_field_changes_nothing, features_survive_losing_their_fields,
-    the_smallest_file_fits_a_quota,
+    the_smallest_file_fits_a_quota, zones_are_required,
 };
-use crate::tenants::a_tenant_keeps_to_its_prefix;
+use crate::tenants::{a_deleted_namespace_leaves_its_messages, a_tenant_keeps_to_its_prefix};
 use crate::topics::{objects_are_deleted_without_an_operator, topics_and_groups_are_objects};
 
 /// The address for applications in the same namespace.
@@ -111,6 +112,7 @@ scenarios! {
     credentials_are_renewed_under_load;
     topics_and_groups_are_objects;
     a_tenant_keeps_to_its_prefix;
+    a_deleted_namespace_leaves_its_messages;
     the_same_file_restores_a_lost_namespace;
     a_cluster_takes_over_from_apache_masters;
     a_new_dledger_group_begins_with_the_backup_of_another;
@@ -129,6 +131,8 @@ scenarios! {
     bad_clusters_are_refused;
     empty_fields_scale_and_quota;
     the_smallest_file_fits_a_quota;
+    zones_are_required, unless needs_three_nodes;
+    helm_waits_for_a_cluster, unless needs_helm4;
     features_survive_losing_their_fields;
     an_unknown_field_changes_nothing;
     a_broker_is_fenced_and_a_cluster_hibernates;

@@ -33,6 +33,25 @@ pub(crate) async fn the_smallest_file_fits_a_quota(space: TestNamespace) -> Resu
     .await
 }
 
+/// The second name server waits rather than share the zone of the first.
+pub(crate) async fn zones_are_required(space: TestNamespace) -> Result<()> {
+    let mut demo = cluster("demo", "single-master", json!({}));
+    let one_zone = json!({"topology.kubernetes.io/zone": "zone1"});
+    demo["spec"]["nameServer"]["replicas"] = json!(2);
+    demo["spec"]["nameServer"]["pod"] = json!({"zoneSpread": "Required", "nodeSelector": one_zone});
+    space.apply(&demo).await?;
+    wait_until("the status to name the zones", async || {
+        let status = json!(space.get::<RocketCluster>("demo").await?.status);
+        let said = status["waiting"].to_string();
+        ensure!(said.contains("topology spread"), "{said}");
+        Ok(())
+    })
+    .await?;
+    let anywhere = json!({"spec": {"nameServer": {"pod": {"nodeSelector": null}}}});
+    space.patch("demo", &anywhere).await?;
+    space.wait_ready("demo").await.map(drop)
+}
+
 /// Server-side apply takes each feature from `x: {field: value}` to `x: {}`, and a renewal that
 /// somebody has patched in does not conflict with it.
 pub(crate) async fn features_survive_losing_their_fields(space: TestNamespace) -> Result<()> {

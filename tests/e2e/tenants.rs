@@ -21,6 +21,26 @@ pub(crate) async fn a_tenant_keeps_to_its_prefix(space: TestNamespace) -> Result
     result
 }
 
+/// A topic that does not ask for its deletion outlives its namespace.
+pub(crate) async fn a_deleted_namespace_leaves_its_messages(space: TestNamespace) -> Result<()> {
+    const MESSAGES: u32 = 20;
+    let tenant = space.world.namespace("tenant_that_leaves").await?;
+    let mut demo = cluster("demo", "single-master", json!({}));
+    demo["spec"]["tenants"] = json!([{"namespace": tenant.name, "prefix": "c-"}]);
+    space.apply(&demo).await?;
+    let clients = space.clients(None).await?;
+    let spec = json!({"clusterRef": {"name": "demo", "namespace": space.name}});
+    tenant.apply(&object("RocketTopic", "c-kept", spec)).await?;
+    wait_until("the topic", async || {
+        let topic = tenant.get::<RocketTopic>("c-kept").await?;
+        check_ready(topic.metadata.generation, topic.status)
+    })
+    .await?;
+    clients.produce(NAMESRV, "c-kept", MESSAGES).await?;
+    (space.kubectl(&["delete", "namespace", &tenant.name, "--timeout=15m"])).await?;
+    clients.consume(NAMESRV, "c-kept", MESSAGES).await.map(drop)
+}
+
 async fn use_cluster(space: &TestNamespace, tenant: &TestNamespace) -> Result<()> {
     let declare = |kind: &str, name: &str, mut spec: Value| {
         spec["clusterRef"] = json!({"name": "demo", "namespace": space.name});
@@ -37,7 +57,12 @@ async fn use_cluster(space: &TestNamespace, tenant: &TestNamespace) -> Result<()
         "passwordSecretRef": {"name": "vault"},
     });
     let own = declare("RocketTopic", "c-orders", json!({}));
-    let objects = [own, salaries, declare("RocketUser", "shop", user)];
+    let root = declare(
+        "RocketUser",
+        "root",
+        json!({"user": "c-root", "superUser": true}),
+    );
+    let objects = [own, salaries, root, declare("RocketUser", "shop", user)];
     tenant.apply(&list(&objects)).await?;
     let clients = space.clients(None).await?;
     space.wait_ready("demo").await?;
@@ -47,6 +72,8 @@ async fn use_cluster(space: &TestNamespace, tenant: &TestNamespace) -> Result<()
         check_ready(own.metadata.generation, own.status)?;
         let foreign = tenant.get::<RocketTopic>("salaries").await?.status;
         let user = tenant.get::<RocketUser>("shop").await?.status;
+        let root = format!("{:?}", tenant.get::<RocketUser>("root").await?.status);
+        ensure!(root.contains("NotAllowed"), "{root}");
         let said = format!("{foreign:?} {user:?}");
         ensure!(
             said.contains("NotAllowed") && said.contains("WaitsForSecret"),

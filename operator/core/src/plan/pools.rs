@@ -65,11 +65,12 @@ pub(super) fn recall(
                 Some(pool) => drop(cluster.broker.groups.insert(group, pool)),
                 None => cluster.broker.add_group(group),
             }
+            mark_volumes(cluster, observed, group);
             continue;
         }
         let mut pool = cluster.broker.pool(group);
         let class = pool.storage_class_name.clone();
-        let mut volumes = GroupVolumes::observe(cluster, observed, group, class.as_deref());
+        let volumes = GroupVolumes::observe(cluster, observed, group, class.as_deref());
         let is_recorded = recorded.is_none_or(|recorded| recorded.storage_class_name == class);
         // A group that has both classes, as after a revert, can only go on.
         let has_begun = is_recorded || volumes.is_mixed();
@@ -78,8 +79,8 @@ pub(super) fn recall(
             cluster.broker.storage_of(group).size,
         );
         // A copy on a smaller volume would delete unread messages, and still count as in sync.
-        let least = (volumes.smallest_size())
-            .filter(|least| volumes.has_to_move() && size_bytes(least) > size_bytes(&size));
+        let least =
+            (volumes.largest_replaced_size()).filter(|least| size_bytes(least) > size_bytes(&size));
         let foreign = (volumes.foreign_claim(class.as_deref())).filter(|_| !has_begun);
         let refusal = if let Some(least) = least {
             Arc::make_mut(&mut pool).size = Some(least.clone());
@@ -112,17 +113,32 @@ pub(super) fn recall(
                 ));
             }
             pool = Arc::new(recorded.clone());
-            let class = recorded.storage_class_name.as_deref();
-            volumes = GroupVolumes::observe(cluster, observed, group, class);
-        }
-        if !volumes.has_to_move() || is_configured_to_elect(cluster, observed, group) {
-            moving = moving.or(volumes.has_to_move().then_some(group));
-            cluster.broker.replaced_volumes.extend(volumes.replaced);
         }
         cluster.broker.groups.insert(group, pool);
+        if mark_volumes(cluster, observed, group) {
+            moving.get_or_insert(group);
+        }
         plan.refusal = plan.refusal.or(refusal);
     }
     plan
+}
+
+/// Marks the volumes that do not have the class of the group's pool, if they can be replaced.
+/// Returns whether any of them has messages.
+fn mark_volumes(
+    cluster: &mut ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: i32,
+) -> bool {
+    let pool = cluster.broker.pool(group);
+    let volumes =
+        GroupVolumes::observe(cluster, observed, group, pool.storage_class_name.as_deref());
+    let has_to_move = volumes.has_to_move();
+    if has_to_move && !is_configured_to_elect(cluster, observed, group) {
+        return false;
+    }
+    cluster.broker.replaced_volumes.extend(volumes.replaced);
+    has_to_move
 }
 
 fn class_refusal(group: &str, cause: &str, remedy: &str) -> RejectedSpecChange {
@@ -154,8 +170,7 @@ pub(super) fn moving_group(
         recorded_pool(cluster, observed, group).is_some_and(|pool| {
             let class = pool.storage_class_name.as_deref();
             GroupVolumes::observe(cluster, observed, group, class).has_to_move()
-        }) && cluster.broker.desired_groups.contains(&group)
-            && is_configured_to_elect(cluster, observed, group)
+        }) && is_configured_to_elect(cluster, observed, group)
             && observed.pods.iter().any(runs)
     })
 }
@@ -215,8 +230,9 @@ impl<'a> GroupVolumes<'a> {
                 .any(|(pod, claim)| !self.replaced.contains(*pod) && claim.asked_class().is_some())
     }
 
-    fn smallest_size(&self) -> Option<&'a String> {
-        (self.bound.values().map(|claim| &claim.size)).min_by_key(|size| size_bytes(size))
+    fn largest_replaced_size(&self) -> Option<&'a String> {
+        let claims = self.replaced.iter().filter_map(|pod| self.bound.get(pod));
+        (claims.map(|claim| &claim.size)).max_by_key(|size| size_bytes(size))
     }
 
     /// The pod of a claim that the operator has not made, unless it is known to have this class.

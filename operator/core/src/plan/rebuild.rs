@@ -13,10 +13,11 @@ use std::collections::BTreeSet;
 
 use super::gate::{GatedStep, SafetyGate};
 use super::{
-    ObservedCluster, ObservedPod, PodRestart, RefusalReason, RejectedSpecChange,
+    DesiredPod, ObservedCluster, ObservedPod, PodRestart, RefusalReason, RejectedSpecChange,
     RollingRestartPlan, desired_pods, target_revision,
 };
-use crate::build::{ANNOTATION_REBUILD, REBUILD_ACCEPT_LOSS};
+use crate::api::PoolPlacementSpec;
+use crate::build::{ANNOTATION_REBUILD, ClusterComponent, REBUILD_ACCEPT_LOSS};
 use crate::validate::ValidatedClusterSpec;
 
 /// The decisions about all requests.
@@ -102,9 +103,13 @@ pub(crate) fn stranded_remedy(
     } else {
         (REBUILD_ACCEPT_LOSS, Vec::from_iter(losses).join(", and "))
     };
-    let replaced = &cluster.broker.replaced_volumes;
-    let remedy = if stranded.iter().any(|wanted| replaced.contains(&wanted.pod)) {
-        "let their pool run there, too, until it has its new volumes"
+    let is_placed_by_pool = |wanted: &DesiredPod| {
+        wanted.component == ClusterComponent::Broker
+            && cluster.broker.pool(wanted.group).pod_settings.placement
+                != PoolPlacementSpec::default()
+    };
+    let remedy = if stranded.iter().any(is_placed_by_pool) {
+        "bring it back, make room there, or let their pool run there"
     } else {
         "bring it back, or make room there"
     };

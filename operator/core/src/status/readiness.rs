@@ -181,6 +181,11 @@ impl ReadinessInput<'_> {
             Some(not_ready(refused.reason.as_str(), &refused.message))
         } else if !self.plan.cluster.paused && !self.plan.is_converged() {
             Some(not_ready("Scaling", "broker groups are being changed"))
+        } else if !self.plan.configure.is_empty()
+            && self.applied_spec_hash() != Some(&self.plan.cluster.spec_hash)
+        {
+            // The brokers were asked before they got these keys, which may close them.
+            Some(not_ready("Configuring", "running brokers get new keys"))
         } else if self.is_closed() {
             Some(not_ready(
                 NO_WRITABLE_BROKER,

@@ -172,6 +172,8 @@ async fn a_cluster_whose_masters_are_all_fenced_is_not_ready() {
     let mut spec = multi_master();
     spec["broker"] = json!({"fenced": ["demo-broker-0-0", "demo-broker-1-0"]});
     fake.user_applies("demo", spec);
+    reconcile_once(&fake, &context, "demo").await.unwrap();
+    assert_eq!(kstatus(&fake, "demo"), "InProgress");
     converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Ready").1, "NoWritableBroker");
     assert_eq!(condition(&fake, "demo", "Available").0, "False");
