@@ -65,7 +65,6 @@ pub(super) fn recall(
                 Some(pool) => drop(cluster.broker.groups.insert(group, pool)),
                 None => cluster.broker.add_group(group),
             }
-            mark_volumes(cluster, observed, group);
             continue;
         }
         let mut pool = cluster.broker.pool(group);
@@ -170,7 +169,8 @@ pub(super) fn moving_group(
         recorded_pool(cluster, observed, group).is_some_and(|pool| {
             let class = pool.storage_class_name.as_deref();
             GroupVolumes::observe(cluster, observed, group, class).has_to_move()
-        }) && is_configured_to_elect(cluster, observed, group)
+        }) && cluster.broker.desired_groups.contains(&group)
+            && is_configured_to_elect(cluster, observed, group)
             && observed.pods.iter().any(runs)
     })
 }

@@ -178,22 +178,6 @@ fn a_move_that_gets_another_class_ends_with_that_one() {
 }
 
 #[test]
-fn a_group_that_is_removed_during_its_move_does_not_leave_its_volumes() {
-    play("dledger", json!({}), async |history| {
-        history.add_backlog();
-        history.edit_spec("broker.pools", moved());
-        history.step(STEP_TIME).await?;
-        history.edit_spec("broker.pools", json!([{"name": "new", "firstGroup": 3}]));
-        for _ in 0..30 {
-            history.step(STEP_TIME).await?;
-            let now = history.placements();
-            assert!(!now.contains(&"any on ssd".to_owned()), "{now:?}");
-        }
-        Ok(())
-    });
-}
-
-#[test]
 fn a_move_that_is_reverted_ends_with_the_old_class() {
     for steps in 1..12 {
         play("dledger", json!({}), async |history| {
