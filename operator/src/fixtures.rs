@@ -13,7 +13,7 @@ mod groups;
 pub(crate) mod metadata;
 pub(crate) mod migration;
 mod nodes;
-mod owners;
+pub(crate) mod owners;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -609,7 +609,8 @@ impl FakeKubeState {
             if active.len() == voters {
                 group.whole = true;
             }
-            let has_quorum = active.len() > voters / 2;
+            // The first election needs all members.
+            let has_quorum = group.whole && active.len() > voters / 2;
             if group
                 .leader
                 .as_ref()

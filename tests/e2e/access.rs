@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use admin::AdminClient;
 use anyhow::{Context as _, Result, ensure};
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Service};
 use kube::ResourceExt as _;
-use operator_core::api::RocketCluster;
+use operator_core::api::{BrokerStatus, RocketCluster};
 use protocol::body::TopicConfig;
 use remoting::tls::{TlsContext, TlsSettings};
 use remoting::{ClientConfig, RemotingClient};
@@ -26,14 +26,23 @@ const MESSAGES: u32 = 200;
 pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "multi-master", json!({}));
     demo["spec"]["security"] = json!({"tls": {"mode": "Permissive"}});
+    let (pod, service) = ("demo-broker-1-0", "demo-broker-1-0-inside");
+    let host = format!("{service}.{}.svc", space.name);
+    let broker = json!({"pod": pod, "host": host, "annotations": {"example.org/host": "{host}"}});
     demo["spec"]["listeners"] = json!([
-        {"name": "inside", "type": "ClusterIP"},
+        {"name": "inside", "type": "ClusterIP", "brokers": [broker]},
         {"name": "outside", "type": "NodePort", "firstPort": 30100, "tls": {}},
     ]);
     space.apply(&demo).await?;
     let clients = space.clients(None).await?;
     let status = space.wait_ready("demo").await?.status;
     let status = status.context("no status")?;
+    let is_told = |row: &&BrokerStatus| row.listener_addresses["inside"].starts_with(&host);
+    let told = Vec::from_iter(status.brokers.iter().filter(is_told).map(|row| &row.pod));
+    ensure!(told == [pod], "{:?}", status.brokers);
+    let service = space.get::<Service>(service).await?;
+    let annotation = service.annotations().get("example.org/host");
+    ensure!(annotation == Some(&host), "{annotation:?}");
     let entries = |name: &str| {
         let listener = status
             .listeners

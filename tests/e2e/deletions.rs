@@ -123,6 +123,44 @@ pub(crate) async fn a_scale_in_outlives_its_cluster(space: TestNamespace) -> Res
     clients.consume(NAMESRV, TOPIC, COUNT).await.map(drop)
 }
 
+/// With both policies set to `Delete`, volumes go with their pod and with the cluster, but not with
+/// a StatefulSet that somebody deletes.
+pub(crate) async fn a_deleted_stateful_set_keeps_its_volumes(space: TestNamespace) -> Result<()> {
+    const POD: &str = "demo-broker-0-0";
+    let storage = json!({"whenScaled": "Delete", "whenDeleted": "Delete"});
+    let broker = json!({"groups": 1, "storage": storage});
+    space.apply(&cluster("demo", "2m-2s-async", broker)).await?;
+    space.wait_ready("demo").await?;
+    let uids = async || {
+        let claims = space.list::<PersistentVolumeClaim>("rocketcluster.io/group=0");
+        anyhow::Ok(Vec::from_iter(
+            claims.await?.iter().filter_map(|claim| claim.uid()),
+        ))
+    };
+    let wait_for = async |expected: &[String]| {
+        wait_until("the claims", async || {
+            let left = uids().await?;
+            ensure!(left == expected, "{left:?}, not {expected:?}");
+            Ok(())
+        })
+        .await
+    };
+    let (before, pod) = (uids().await?, space.get::<Pod>(POD).await?.uid());
+    ensure!(before.len() == 2, "{before:?}");
+    space
+        .kubectl(&["delete", "statefulset", "demo-broker-0"])
+        .await?;
+    space.wait_replaced(POD, &pod.context("no uid")?).await?;
+    space.wait_ready("demo").await?;
+    ensure!(uids().await? == before, "the volumes were replaced");
+
+    let no_slave = json!({"spec": {"mode": "multi-master"}});
+    space.patch("demo", &no_slave).await?;
+    wait_for(&before[..1]).await?;
+    space.kubectl(&["delete", "rocketcluster", "demo"]).await?;
+    wait_for(&[]).await
+}
+
 /// `kubectl scale` stops a dledger group, and the operator starts it again with its messages. Only
 /// its own scale-in deletes a volume.
 pub(crate) async fn a_group_that_is_scaled_by_hand_comes_back(space: TestNamespace) -> Result<()> {

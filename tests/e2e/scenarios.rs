@@ -24,8 +24,9 @@ use crate::clients::JAVA;
 use crate::console::a_console_comes_shows_the_cluster_and_goes;
 use crate::credentials::credentials_are_renewed_under_load;
 use crate::deletions::{
-    a_deleted_claim_is_kept_and_saved, a_group_that_is_scaled_by_hand_comes_back,
-    a_late_secret_ends_a_rollback, a_scale_in_outlives_its_cluster,
+    a_deleted_claim_is_kept_and_saved, a_deleted_stateful_set_keeps_its_volumes,
+    a_group_that_is_scaled_by_hand_comes_back, a_late_secret_ends_a_rollback,
+    a_scale_in_outlives_its_cluster,
 };
 use crate::disaster::the_same_file_restores_a_lost_namespace;
 use crate::failover::a_slave_takes_over_from_a_lost_machine;
@@ -56,7 +57,8 @@ use crate::scaling::a_group_comes_and_goes_while_messages_flow;
 use crate::security::users_sign_in_and_others_are_refused;
 use crate::spec::{
     an_unknown_field_changes_nothing, features_survive_losing_their_fields,
-    the_smallest_file_fits_a_quota, zones_are_required,
+    images_are_pinned_by_digest, the_operator_cannot_write_a_spec, the_smallest_file_fits_a_quota,
+    zones_are_required,
 };
 use crate::tenants::{a_deleted_namespace_leaves_its_messages, a_tenant_keeps_to_its_prefix};
 use crate::topics::{objects_are_deleted_without_an_operator, topics_and_groups_are_objects};
@@ -121,6 +123,7 @@ scenarios! {
     a_deleted_cluster_leaves_only_what_it_should;
     a_scale_in_outlives_its_cluster;
     a_group_that_is_scaled_by_hand_comes_back;
+    a_deleted_stateful_set_keeps_its_volumes;
     a_late_secret_ends_a_rollback;
     a_deleted_claim_is_kept_and_saved;
     single_master_serves_stock_clients;
@@ -135,6 +138,8 @@ scenarios! {
     helm_waits_for_a_cluster, unless needs_helm4;
     features_survive_losing_their_fields;
     an_unknown_field_changes_nothing;
+    images_are_pinned_by_digest, unless needs_our_nodes;
+    the_operator_cannot_write_a_spec;
     a_broker_is_fenced_and_a_cluster_hibernates;
     a_copy_is_made_anew_on_request;
     an_orphaned_cluster_is_adopted;
@@ -994,7 +999,7 @@ pub(crate) fn needs_our_nodes(world: &TestEnvironment) -> Option<String> {
     world
         .scripts
         .is_none()
-        .then(|| "only a cluster started by run.sh lets a node's power be cut".to_owned())
+        .then(|| "needs the nodes of a cluster that run.sh has started".to_owned())
 }
 
 pub(crate) fn node_of(pod: &Pod) -> String {

@@ -2,12 +2,14 @@
 
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::ResourceQuota;
+use k8s_openapi::api::core::v1::{Pod, ResourceQuota};
 use kube::api::{Patch, PatchParams};
 use operator_core::api::RocketCluster;
 use serde_json::{Value, json};
 
-use crate::kubernetes::{TestNamespace, condition, wait_until};
+use crate::kubernetes::{
+    OPERATOR_NAMESPACE, TestNamespace, condition, expect_error_contains, wait_until,
+};
 use crate::scenarios::cluster;
 
 /// The cluster of the README starts where each container needs requests and a memory limit.
@@ -50,6 +52,57 @@ pub(crate) async fn zones_are_required(space: TestNamespace) -> Result<()> {
     let anywhere = json!({"spec": {"nameServer": {"pod": {"nodeSelector": null}}}});
     space.patch("demo", &anywhere).await?;
     space.wait_ready("demo").await.map(drop)
+}
+
+/// No image has the tag of the second spec, so the pods can only run by their digests.
+pub(crate) async fn images_are_pinned_by_digest(space: TestNamespace) -> Result<()> {
+    space
+        .apply(&cluster("demo", "single-master", json!({})))
+        .await?;
+    space.wait_ready("demo").await?;
+    let mut digests = json!({});
+    let pods = [
+        ("nameServer", "demo-namesrv-0"),
+        ("broker", "demo-broker-0-0"),
+    ];
+    for (field, pod) in pods {
+        let pod = json!(space.get::<Pod>(pod).await?);
+        let id = pod["status"]["containerStatuses"][0]["imageID"].as_str();
+        let (_, digest) = (id.and_then(|id| id.split_once('@'))).context("no digest")?;
+        digests[field] = json!(digest);
+    }
+    let image = json!({"spec": {"image": {"tag": "label", "digests": digests}}});
+    space.patch("demo", &image).await?;
+    space.wait_ready("demo").await?;
+    for (field, pod) in pods {
+        let pod = json!(space.get::<Pod>(pod).await?);
+        let image = pod["spec"]["containers"][0]["image"].as_str();
+        let digest = image.and_then(|image| Some(image.split_once(":label@")?.1));
+        ensure!(digest == digests[field].as_str(), "{image:?}");
+    }
+    Ok(())
+}
+
+/// The operator's account may write the status of a cluster, but not its spec.
+pub(crate) async fn the_operator_cannot_write_a_spec(space: TestNamespace) -> Result<()> {
+    let mut demo = cluster("demo", "single-master", json!({}));
+    demo["spec"]["paused"] = json!(true);
+    space.apply(&demo).await?;
+    let account = format!("--as=system:serviceaccount:{OPERATOR_NAMESPACE}:rocketcluster-operator");
+    let patch = async |options: &[&str]| {
+        let command = ["patch", "rocket", "demo", "--type=merge", &account];
+        space.kubectl(&[&command, options].concat()).await
+    };
+    patch(&["--subresource=status", r#"--patch={"status": {}}"#]).await?;
+    let scale = r#"--patch={"spec": {"replicas": 2}}"#;
+    for options in [
+        &[r#"--patch={"spec": {"paused": false}}"#][..],
+        &["--subresource=scale", scale],
+    ] {
+        let error = patch(options).await.err().context("the spec was written")?;
+        expect_error_contains(&error, "cannot patch resource")?;
+    }
+    Ok(())
 }
 
 /// Server-side apply takes each feature from `x: {field: value}` to `x: {}`, and a renewal that

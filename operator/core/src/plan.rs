@@ -308,7 +308,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         failover::FailoverRolloutPlan::default()
     };
     let (mut objects, update) = update::build_effective(&cluster, observed);
-    images.hold_templates(&mut objects);
+    images.hold_templates(observed, &mut objects);
+    update::pin_console(&cluster, &mut objects);
     refusals.extend(images.refusal);
     if cluster.hibernated {
         hibernate::stop_all(&mut objects);

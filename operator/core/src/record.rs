@@ -3,7 +3,8 @@
 //!
 //! A record is JSON in an annotation of its StatefulSet, so it changes together with the pod
 //! template. The ConfigMap with the same name has a copy, which counts while the StatefulSet has
-//! none. ConfigMaps are applied first, so the copy is never the older one.
+//! none. ConfigMaps are applied first, so the copy is never the older one. Both go with the
+//! cluster, so the claims of a broker group have what its volumes cannot start without.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +20,7 @@ use crate::validate::{
     BrokerGroupCloseReason, BrokerPool, FailoverStage, MigrationStage, PoolPodSettings,
 };
 
-/// The annotation with a [`StatefulSetRecord`].
+/// The annotation with a [`StatefulSetRecord`], or with a part of it on a claim.
 pub const ANNOTATION_RECORD: &str = "rocketcluster.io/record";
 
 /// The records of a cluster, by the name of their StatefulSet.
@@ -93,6 +94,24 @@ impl StatefulSetRecord {
     }
 }
 
+/// The part of a broker group's record that outlives the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ClaimRecord {
+    pub(crate) replicas: i32,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) failover_stage: FailoverStage,
+    /// From the record of the name servers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) controllers: Option<i32>,
+}
+
+impl ClaimRecord {
+    pub(crate) fn read(meta: &ObjectMeta) -> Option<Self> {
+        serde_json::from_str(meta.annotations.as_ref()?.get(ANNOTATION_RECORD)?).ok()
+    }
+}
+
 /// The pod template and the files of a StatefulSet, and what they were made from.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -105,6 +124,8 @@ pub(crate) struct AppliedPodSettings {
     pub(crate) pool_settings: PoolPodSettings,
     /// Without the defaults that the API server adds. A new image gets here only after its check.
     pub(crate) template: PodTemplateSpec,
+    /// The image of `rocketctl` that belongs to this template, also if no container has it.
+    pub(crate) tools_image: String,
     /// Of each file, by ordinal. Keys that running brokers take do not count.
     pub(crate) config_hashes: Vec<String>,
 }
@@ -121,14 +142,16 @@ impl AppliedPodSettings {
         pod.containers.first()?.image.as_deref()
     }
 
-    /// The image of the containers that make or restore backups, if there are any.
-    pub(crate) fn tools_image(&self) -> Option<&str> {
-        let pod = self.template.spec.as_ref()?;
-        let mut all = (pod.containers.iter()).chain(pod.init_containers.iter().flatten());
-        all.find(|container| is_tool(container))?.image.as_deref()
+    /// Whether there are containers that make or restore backups.
+    pub(crate) fn has_tools(&self) -> bool {
+        self.template.spec.iter().any(|pod| {
+            let mut all = (pod.containers.iter()).chain(pod.init_containers.iter().flatten());
+            all.any(is_tool)
+        })
     }
 
-    /// The same settings with the images that our own containers have in `other`.
+    /// The same settings with the images that our own containers have in `other`, and without
+    /// tools if it has none.
     pub(crate) fn with_images_of(mut self, other: &Self) -> Self {
         self.operator_version.clone_from(&other.operator_version);
         // With the same fingerprint, the new images come with an update of the operator, which
@@ -140,10 +163,11 @@ impl AppliedPodSettings {
         if let Some(server) = pod.containers.first_mut() {
             server.image = other.image().map(str::to_owned);
         }
-        let all = (pod.containers.iter_mut()).chain(pod.init_containers.iter_mut().flatten());
-        if let Some(image) = other.tools_image() {
-            for container in all.filter(|container| is_tool(container)) {
-                container.image = Some(image.to_owned());
+        self.tools_image.clone_from(&other.tools_image);
+        for all in std::iter::once(&mut pod.containers).chain(&mut pod.init_containers) {
+            all.retain(|container| !is_tool(container) || other.has_tools());
+            for container in all.iter_mut().filter(|container| is_tool(container)) {
+                container.image = Some(other.tools_image.clone());
             }
         }
         self

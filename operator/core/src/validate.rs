@@ -194,7 +194,6 @@ pub struct ValidatedBrokerSpec {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ValidatedConsoleSpec {
-    pub image: String,
     /// Its pages may change the cluster.
     pub allow_changes: bool,
     /// Everybody has to sign in with a user of the brokers.
@@ -421,7 +420,6 @@ pub fn validate(
         Some(digest) => format!("{repository}/{name}:{tag}@{digest}"),
         None => format!("{repository}/{name}:{tag}"),
     };
-    let tools_image = reference("rocketctl", digests.tools);
     Ok(ValidatedClusterSpec {
         name,
         namespace: cluster
@@ -463,7 +461,7 @@ pub fn validate(
             fenced: spec.broker.fenced.iter().cloned().collect(),
             disruption_budget: spec.broker.disruption_budget.unwrap_or_default(),
             image: reference("mqbroker", digests.broker),
-            tools_image: tools_image.clone(),
+            tools_image: reference("rocketctl", digests.tools),
             config: broker_config,
             shutdown_drain_ms,
             storage: spec.broker.storage.clone(),
@@ -478,7 +476,6 @@ pub fn validate(
             pod: with_defaults(&spec.broker.pod, defaults),
         },
         console: spec.console.as_ref().map(|console| ValidatedConsoleSpec {
-            image: tools_image,
             allow_changes: console.allow_changes,
             sign_in: console
                 .sign_in

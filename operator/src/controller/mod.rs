@@ -396,8 +396,10 @@ async fn execute(
     plan: &ReconcilePlan,
     seen: &ClusterSnapshot,
 ) -> Result<PlanExecutionReport, Error> {
+    // First, because a claim goes with its pod only if the cluster is no longer its owner.
+    let refused_claim = volumes::update_claims(context, cluster, &plan.claim_updates).await?;
     let (changed, mut refused) = apply::apply(context, cluster, &plan.objects, seen).await?;
-    refused.extend(volumes::update_claims(context, cluster, &plan.claim_updates).await?);
+    refused.extend(refused_claim);
     let mut done = operator_executor::execute(&*seen.servers, plan, &seen.observed).await;
     // Pods can be compared with a changed template only after Kubernetes has given it a revision.
     // Until then the cluster does not count as up to date.

@@ -20,6 +20,7 @@ use operator_core::plan::{
     ClaimUpdate, ObservedCluster, PodRestart, ReconcilePlan, RefusalReason, RejectedSpecChange,
     VolumeExpansion, desired_pods, requested_size,
 };
+use operator_core::record::ANNOTATION_RECORD;
 use operator_core::validate::size_bytes;
 use serde_json::{Value, json};
 
@@ -98,7 +99,10 @@ pub(super) async fn update_claims(
         let patch = json!({"metadata": {
             "resourceVersion": update.resource_version,
             "ownerReferences": update.owners,
-            "annotations": {ANNOTATION_RELEASED: update.is_released.then_some("true")},
+            "annotations": {
+                ANNOTATION_RELEASED: update.is_released.then_some("true"),
+                ANNOTATION_RECORD: update.record,
+            },
         }});
         let patched = patch_claim(
             context,

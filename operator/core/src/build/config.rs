@@ -189,8 +189,7 @@ const SLAVE_READ: &str = "slaveReadEnable";
 /// The first members of a group. Later members are added and removed by requests to the leader, so
 /// a change of this list causes no restart.
 fn peers(cluster: &ValidatedClusterSpec, group: i32) -> String {
-    let size = cluster.broker.replicas_per_group;
-    let peers: Vec<String> = (0..size.max(cluster.broker.replicas(group)))
+    let peers: Vec<String> = (0..cluster.broker.replicas(group))
         .map(|ordinal| {
             format!(
                 "{}-{}",

@@ -39,7 +39,7 @@ fn deployment(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) ->
         group: None,
         config_map: None,
         args: arguments(cluster, console),
-        image: &console.image,
+        image: &cluster.broker.tools_image,
         ports: &[(PORT_NAME, CONSOLE_PORT)],
         grace_seconds: GRACE_SECONDS,
         resources: console

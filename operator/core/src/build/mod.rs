@@ -244,6 +244,7 @@ fn record(
         spec_hash,
         pool_settings: (pool.as_ref().map(|pool| pool.pod_settings.clone())).unwrap_or_default(),
         template: (set.spec.as_ref().map(|spec| spec.template.clone())).unwrap_or_default(),
+        tools_image: cluster.broker.tools_image.clone(),
         config_hashes: config_hashes(files.data.as_ref()),
     };
     let broker = &cluster.broker;

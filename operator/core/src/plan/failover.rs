@@ -39,7 +39,9 @@ pub(super) fn file_value<'a>(
 }
 
 fn exists(observed: &ObservedCluster, set: &str) -> bool {
-    observed.stateful_set(set).is_some() || observed.config_files.contains_key(set)
+    observed.stateful_set(set).is_some()
+        || observed.config_files.contains_key(set)
+        || observed.claim_record(set).is_some()
 }
 
 /// The number of name servers that are configured to host the controller.
@@ -49,13 +51,17 @@ pub fn recorded_controllers(cluster: &str, observed: &ObservedCluster) -> Option
         let peers = file_value(observed, &set, 0, CONTROLLER_PEERS)?;
         peers.split(';').count().try_into().ok()
     };
-    let recorded = observed.records.get(&set).and_then(|r| r.controllers);
+    let recorded = match observed.records.get(&set) {
+        Some(record) => record.controllers,
+        None => (observed.claims.values()).find_map(|claim| claim.kept_record()?.controllers),
+    };
     (recorded.or_else(in_file)).filter(|count| (1..=crate::api::MAX_NAME_SERVERS).contains(count))
 }
 
 pub(super) fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverStage {
     let is_on = |ordinal| file_value(observed, set, ordinal, ENABLE_CONTROLLER_MODE).is_some();
-    let recorded = observed.records.get(set).map(|r| r.failover_stage);
+    let recorded = (observed.records.get(set).map(|r| r.failover_stage))
+        .or_else(|| Some(observed.claim_record(set)?.failover_stage));
     match recorded.filter(|stage| *stage != FailoverStage::Off) {
         Some(stage) => stage,
         None if is_on(1) => FailoverStage::On(DataDurability::Required),
@@ -84,7 +90,7 @@ pub(super) fn recall(
         };
         failover.set_stage(group, stage);
     }
-    let mut pods = observed.pods.iter();
+    let mut pods = observed.staying_pods();
     failover.has_unsigned_brokers = cluster.security.authentication.is_some()
         && pods.any(|pod| names::group_of(&pod.name).is_some() && pod.signs.is_none());
     let (recorded, asked) = (recorded?, cluster.name_server.replicas);

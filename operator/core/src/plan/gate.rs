@@ -226,7 +226,7 @@ impl<'a> SafetyGate<'a> {
 
     /// No step is weaker than both the running servers and the spec.
     fn keeps_protection(&self, next: &ValidatedTlsSpec) -> Result<(), StepBlocker> {
-        let pods = self.observed.pods.iter();
+        let pods = self.observed.staying_pods();
         let mut running = pods.filter_map(|pod| pod.tls.as_ref());
         let is_weaker = |other: &ValidatedTlsSpec| {
             other.checks && !next.checks || other.enforces() && !next.enforces()

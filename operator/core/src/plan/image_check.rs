@@ -13,7 +13,7 @@ use super::update::build_effective;
 use super::{ObservedCluster, RefusalReason, RejectedSpecChange};
 use crate::build::{DesiredKubeObjects, image_check_pod};
 use crate::names;
-use crate::record::AppliedPodSettings;
+use crate::record::{AppliedPodSettings, StatefulSetRecord};
 use crate::validate::ValidatedClusterSpec;
 
 /// A pod that checks an image.
@@ -70,9 +70,14 @@ pub(super) fn decide(
         &cluster.broker.image,
         &cluster.broker.tools_image,
     ];
-    let mut recorded = (observed.records.values())
-        .flat_map(|r| r.applied.image().into_iter().chain(r.applied.tools_image()));
-    if cluster.skip_image_check || recorded.all(|image| wanted.contains(&image)) {
+    let needs_tools = cluster.broker.backup.is_some() || cluster.broker.restore.is_some();
+    let is_current = |record: &StatefulSetRecord| {
+        let applied = &record.applied;
+        (applied.image().into_iter().chain([&*applied.tools_image]))
+            .all(|own| wanted.contains(&own))
+            && (!needs_tools || record.pool.is_none() || applied.has_tools())
+    };
+    if cluster.skip_image_check || observed.records.values().all(is_current) {
         return plan;
     }
     // One pod for the name servers, and one for each placement of brokers.
@@ -95,9 +100,11 @@ pub(super) fn decide(
         };
         let images = [
             new.image().zip(old.image()),
-            new.tools_image().zip(old.tools_image()),
+            (new.has_tools()).then_some((&*new.tools_image, &*old.tools_image)),
         ];
-        if (images.into_iter().flatten()).any(|(new, old)| new != old && !is_good(new)) {
+        if new.has_tools() && !old.has_tools()
+            || (images.into_iter().flatten()).any(|(new, old)| new != old && !is_good(new))
+        {
             let pod = image_check_pod(cluster, &set);
             if !pods.contains(&pod) {
                 pods.push(pod);
@@ -130,12 +137,19 @@ pub(super) fn decide(
 
 impl ImageCheckPlan {
     /// Lets the StatefulSets keep their templates, and their records what these were made from.
-    pub(super) fn hold_templates(&self, objects: &mut DesiredKubeObjects) {
+    pub(super) fn hold_templates(
+        &self,
+        observed: &ObservedCluster,
+        objects: &mut DesiredKubeObjects,
+    ) {
         for set in &mut objects.stateful_sets {
             let name = set.name_any();
             if let Some((held, record)) = self.held.get(&name).zip(objects.records.get_mut(&name)) {
                 set.spec.get_or_insert_default().template = held.template.clone();
                 record.applied = held.clone();
+                // The change may be reverted, and then the update has to wait as before.
+                record.pending_update =
+                    (observed.records.get(&name)).and_then(|own| own.pending_update.clone());
             }
         }
     }

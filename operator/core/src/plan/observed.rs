@@ -17,7 +17,7 @@ use super::image_check::ObservedImageCheck;
 use super::scaling::BrokerMetadataInventory;
 use crate::build::{ClusterComponent, LABEL_COMPONENT, LABEL_GROUP};
 use crate::names;
-use crate::record::{StatefulSetRecord, StatefulSetRecords};
+use crate::record::{ClaimRecord, StatefulSetRecord, StatefulSetRecords};
 use crate::validate::{PasswordRotation, ValidatedTlsSpec};
 
 /// What the operator has observed of a cluster.
@@ -63,6 +63,12 @@ impl ObservedCluster {
         self.pods.iter().find(|pod| pod.name == name)
     }
 
+    /// The pods that a change has to reach. One that is ignored and does not end, as on a lost node,
+    /// is left out: its successor gets the settings of its time.
+    pub(super) fn staying_pods(&self) -> impl Iterator<Item = &ObservedPod> + Clone {
+        (self.pods.iter()).filter(|pod| !(pod.ignored && pod.terminating))
+    }
+
     /// The pod of a name server that reaches the controller's leader, with the leader's report.
     pub fn controller(&self) -> Option<(&ObservedPod, &[BrokerGroupFailoverStatus])> {
         let mut pods = self.pods.iter();
@@ -95,16 +101,26 @@ impl ObservedCluster {
         (stateful_set != name_servers).then_some(record)
     }
 
+    /// What the kept claims of a broker group say, if the group has no record.
+    pub(super) fn claim_record(&self, stateful_set: &str) -> Option<ClaimRecord> {
+        if self.records.contains_key(stateful_set) {
+            return None;
+        }
+        (self.claims_of(stateful_set)).find_map(|(_, claim)| claim.kept_record())
+    }
+
     /// The recorded number of pods of a StatefulSet, whatever it was scaled to since.
     fn replicas_of(&self, stateful_set: &str) -> Option<i32> {
         Some(self.records.get(stateful_set)?.replicas)
     }
 
-    /// The same, or what its pods need if the record is lost.
+    /// The same, or what its pods and claims need if the record is lost.
     pub(super) fn running_size(&self, stateful_set: &str) -> Option<i32> {
         self.replicas_of(stateful_set).or_else(|| {
             let pods = (self.pods.iter()).filter(|pod| names::is_pod_of(&pod.name, stateful_set));
-            Some(pods.filter_map(|pod| names::ordinal_of(&pod.name)).max()? + 1)
+            let of_pods = pods.filter_map(|pod| Some(names::ordinal_of(&pod.name)? + 1));
+            let of_claims = self.claim_record(stateful_set).map(|own| own.replicas);
+            of_pods.chain(of_claims).max()
         })
     }
 

@@ -171,7 +171,10 @@ impl BrokerGroupResizer<'_> {
             if live != wanted {
                 wait(
                     staged,
-                    format!("{} changes its size when it has a leader", seen.name),
+                    format!(
+                        "{} changes its size when it has a leader; its first election needs all {live} members",
+                        seen.name
+                    ),
                 );
             }
             return live;

@@ -7,6 +7,9 @@
 //! started and drained even if its StatefulSet is gone. The claims of a new group have the note
 //! until it opens.
 //!
+//! A claim that goes with its cluster has the cluster as a second owner, so it does not go when
+//! somebody deletes the StatefulSet.
+//!
 //! The policy for single pods is `storage.whenScaled` only while the operator removes one.
 //! Otherwise `kubectl scale` on a StatefulSet would delete volumes.
 //!
@@ -22,6 +25,7 @@ use super::{ObservedClaim, ObservedCluster, ReconcilePlan, target_revision};
 use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, VolumeRetentionPolicy};
 use crate::build::{ANNOTATION_RELEASED, CLAIM, DesiredKubeObjects, LABEL_GROUP, retention};
 use crate::names;
+use crate::record::ClaimRecord;
 use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
 
 /// New metadata of a volume claim.
@@ -32,6 +36,8 @@ pub struct ClaimUpdate {
     pub resource_version: Option<String>,
     /// Whether it has [`ANNOTATION_RELEASED`].
     pub is_released: bool,
+    /// The value of [`ANNOTATION_RECORD`](crate::record::ANNOTATION_RECORD).
+    pub record: Option<String>,
     pub owners: Vec<OwnerReference>,
 }
 
@@ -44,6 +50,24 @@ impl ObservedClaim {
     fn owners(&self) -> impl Iterator<Item = &OwnerReference> {
         self.metadata.owner_references.iter().flatten()
     }
+
+    fn is_owned_by(&self, kind: &str) -> bool {
+        self.owners().any(|owner| owner.kind == kind)
+    }
+
+    /// Its record, unless it is about to go with a former cluster.
+    pub(super) fn kept_record(&self) -> Option<ClaimRecord> {
+        let is_kept =
+            !self.is_terminating() && !self.is_owned_by(STATEFUL_SET) && !self.is_owned_by(CLUSTER);
+        ClaimRecord::read(&self.metadata).filter(|_| is_kept)
+    }
+}
+
+const STATEFUL_SET: &str = "StatefulSet";
+const CLUSTER: &str = "RocketCluster";
+
+fn is_cluster(owner: &OwnerReference, cluster: &ValidatedClusterSpec) -> bool {
+    cluster.uid.as_ref() == Some(&owner.uid)
 }
 
 fn deletes_claims(set: &StatefulSet) -> bool {
@@ -57,10 +81,14 @@ fn is_same(owner: &OwnerReference, set: &StatefulSet) -> bool {
 }
 
 /// The group of each claim that is kept and was not released.
-pub(super) fn kept_groups(observed: &ObservedCluster) -> impl Iterator<Item = i32> {
+pub(super) fn kept_groups<'a>(
+    cluster: &'a ValidatedClusterSpec,
+    observed: &'a ObservedCluster,
+) -> impl Iterator<Item = i32> + 'a {
     let kept = observed.claims.iter().filter(|(_, claim)| {
-        // The claims of a deleted StatefulSet follow it a moment later.
-        let follows = claim.owners().any(|owner| owner.kind == "StatefulSet");
+        // Claims follow their deleted owners a moment later.
+        let follows = (claim.is_owned_by(STATEFUL_SET) || claim.is_owned_by(CLUSTER))
+            && !claim.owners().any(|owner| is_cluster(owner, cluster));
         !claim.is_terminating() && !claim.is_released() && !follows
     });
     kept.filter_map(|(pod, _)| names::group_of(pod))
@@ -111,7 +139,8 @@ pub(super) fn is_released(
             // Kubernetes has seen the policy, and has given the claims their owner.
             && (!deletes || target_revision(Some(set)).is_some())
             && observed.claims_of(&name).all(|(_, claim)| {
-                claim.is_released() && (deletes || !claim.owners().any(|o| is_same(o, set)))
+                let is_in_the_way = |owner| is_cluster(owner, cluster) || !deletes && is_same(owner, set);
+                claim.is_released() && !claim.owners().any(is_in_the_way)
             })
     })
 }
@@ -142,19 +171,57 @@ pub(super) fn apply(
         let close_reason = group.and_then(|group| cluster.broker.closed.get(&group));
         let is_released = is_removed || close_reason == Some(&BrokerGroupCloseReason::New);
         let former_owner = (observed.stateful_set(&name)).filter(|_| !deletes_claims(set));
-        let stays = |owner: &&OwnerReference| !former_owner.is_some_and(|set| is_same(owner, set));
+        let stays = |owner: &&OwnerReference| {
+            !is_cluster(owner, cluster) && !former_owner.is_some_and(|set| is_same(owner, set))
+        };
+        // Kubernetes changes no owners of a claim that has another controller.
+        let second_owner = (set.owner_references().first())
+            .filter(|_| deletes_claims(set) && !is_removed)
+            .map(|owner| OwnerReference {
+                controller: None,
+                ..owner.clone()
+            });
+        let replicas = objects.records.get(&name).map_or(0, |own| own.replicas);
+        let record =
+            (group.filter(|group| !is_released && has_run(observed, &name, *group))).map(|group| {
+                ClaimRecord {
+                    replicas,
+                    failover_stage: cluster.failover.stage(group),
+                    controllers: cluster.failover.controllers,
+                }
+            });
         for (pod, claim) in observed.claims_of(&name) {
-            if claim.is_released() != is_released || !claim.owners().all(|owner| stays(&owner)) {
+            let mut owners = Vec::from_iter(claim.owners().filter(stays).cloned());
+            let goes_with_pod = storage.when_scaled == VolumeRetentionPolicy::Delete
+                && names::ordinal_of(pod) >= Some(replicas);
+            let goes_with_former_cluster = owners.iter().any(|owner| owner.kind == CLUSTER);
+            owners.extend(
+                (second_owner.clone()).filter(|_| !goes_with_pod && !goes_with_former_cluster),
+            );
+            let has_owners = owners.len() == claim.owners().count()
+                && claim.owners().all(|owner| owners.contains(owner));
+            if !has_owners
+                || claim.is_released() != is_released
+                || ClaimRecord::read(&claim.metadata) != record
+            {
                 updates.push(ClaimUpdate {
                     name: format!("{CLAIM}-{pod}"),
                     resource_version: claim.metadata.resource_version.clone(),
                     is_released,
-                    owners: claim.owners().filter(stays).cloned().collect(),
+                    record: record.and_then(|record| serde_json::to_string(&record).ok()),
+                    owners,
                 });
             }
         }
     }
     updates
+}
+
+/// Whether a broker of the group has ever been ready. Until then its volumes fit any size.
+fn has_run(observed: &ObservedCluster, stateful_set: &str, group: i32) -> bool {
+    let mut claims = observed.claims_of(stateful_set);
+    claims.any(|(_, claim)| ClaimRecord::read(&claim.metadata).is_some())
+        || (observed.pods.iter()).any(|pod| pod.ready && names::group_of(&pod.name) == Some(group))
 }
 
 /// Unread messages are lost both with a StatefulSet that is left out and with the wrong policy.

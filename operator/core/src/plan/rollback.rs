@@ -351,8 +351,7 @@ impl RolloutGuard {
                 // While an update waits, the pods keep an older default image.
                 let current = RevertibleSettings {
                     image: applied.image().unwrap_or(&wanted.image).to_owned(),
-                    tools_image: (applied.tools_image().map(str::to_owned))
-                        .or_else(|| wanted.tools_image.clone()),
+                    tools_image: (wanted.tools_image.as_ref()).map(|_| applied.tools_image.clone()),
                     ..wanted.clone()
                 };
                 // Brokers do not try their part of a change that has failed in the name servers.

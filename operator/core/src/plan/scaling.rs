@@ -197,7 +197,8 @@ pub(super) fn existing_groups(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> BTreeSet<i32> {
-    let kept = retention::kept_groups(observed).filter(|_| cluster.broker.migration.is_none());
+    let kept =
+        retention::kept_groups(cluster, observed).filter(|_| cluster.broker.migration.is_none());
     let all = observed.groups().chain(kept);
     all.filter(|group| (0..MAX_GROUPS).contains(group))
         .collect()
@@ -253,9 +254,12 @@ pub(super) fn scale(
         } else if recorded == Some(BrokerGroupCloseReason::New) || !is_kept(group) {
             Some(BrokerGroupCloseReason::New)
         } else {
-            // In a cluster that is applied again, it goes on as it was. But one that starts only to
-            // be drained takes no messages, and has not passed the checks of one that is leaving.
-            let joins = !wanted.contains(&group) || !running.is_empty() || recorded.is_some();
+            // With its record, or in a cluster that is applied again, it goes on as it was. But one
+            // that starts only to be drained takes no messages, and has not passed the checks of one
+            // that is leaving.
+            let is_known =
+                running.is_empty() || observed.group_record(&cluster.name, group).is_some();
+            let joins = !wanted.contains(&group) || !is_known || recorded.is_some();
             joins.then_some(BrokerGroupCloseReason::Joining)
         }
     };

@@ -19,7 +19,7 @@ use crate::validate::{PasswordRotation, SecuritySettings, ValidatedClusterSpec, 
 impl PasswordRotation {
     /// The next step to this number: first all brokers know both, then they sign with the new one,
     /// then they forget the old one.
-    fn step_towards(wanted: i32, pods: &[ObservedPod]) -> Self {
+    fn step_towards(wanted: i32, pods: &[&ObservedPod]) -> Self {
         let of_brokers = || pods.iter().filter_map(|pod| pod.signs);
         let in_use: BTreeSet<i32> = of_brokers().map(|signs| signs.with).collect();
         let all_know = |number| {
@@ -65,7 +65,7 @@ impl ValidatedTlsSpec {
     /// The next step to `wanted`. Once servers check peers, only a spec without TLS ends that.
     fn step_towards(
         wanted: Option<&Self>,
-        pods: &[ObservedPod],
+        pods: &[&ObservedPod],
         gate: &SafetyGate<'_>,
     ) -> Option<Self> {
         let running: Vec<&Self> = pods.iter().filter_map(|pod| pod.tls.as_ref()).collect();
@@ -108,7 +108,7 @@ pub fn effective_security(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> SecuritySettings {
-    let wanted = &cluster.security;
+    let (wanted, pods) = (&cluster.security, Vec::from_iter(observed.staying_pods()));
     let name_servers = observed.records.get(&names::name_server(&cluster.name));
     let applied = name_servers.and_then(|record| record.applied.template.spec.as_ref());
     let tls = match applied.filter(|_| observed.unusable_tls_secret.is_some()) {
@@ -116,16 +116,16 @@ pub fn effective_security(
         Some(applied) => tls_of(applied),
         None => {
             let gate = SafetyGate::new(cluster, observed);
-            ValidatedTlsSpec::step_towards(wanted.tls.as_ref(), &observed.pods, &gate)
+            ValidatedTlsSpec::step_towards(wanted.tls.as_ref(), &pods, &gate)
         }
     };
     // Until no broker refuses requests without a user, all servers and the operator need theirs.
-    let enforced = observed.pods.iter().any(|pod| pod.enforces_users);
+    let enforced = pods.iter().any(|pod| pod.enforces_users);
     let passing = enforced.then_some(SecurityEnforcementMode::Permissive);
-    let last = observed.pods.iter().find_map(|pod| pod.signs);
+    let last = pods.iter().find_map(|pod| pod.signs);
     let signs = match (wanted.authentication, passing, last) {
-        (Some(_), ..) => PasswordRotation::step_towards(wanted.signs.with, &observed.pods),
-        (None, Some(_), Some(last)) => PasswordRotation::step_towards(last.with, &observed.pods),
+        (Some(_), ..) => PasswordRotation::step_towards(wanted.signs.with, &pods),
+        (None, Some(_), Some(last)) => PasswordRotation::step_towards(last.with, &pods),
         (None, ..) => wanted.signs,
     };
     SecuritySettings {
@@ -210,6 +210,26 @@ mod tests {
         );
         assert_eq!(roll(&plain, &mut observed), has(own));
         assert_eq!(roll(&plain, &mut observed), "none");
+    }
+
+    #[test]
+    fn an_ignored_pod_that_does_not_end_holds_no_step_back() {
+        let plain = cluster(json!({"mode": "2m-2s-async"}));
+        let security = |generation: i32| {
+            let security = json!({"tls": {}, "authentication": {}, "brokersPasswordRenewal": {"generation": generation}});
+            cluster(json!({"mode": "2m-2s-async", "security": security}))
+        };
+        let (first, renewed) = (security(1), security(2));
+        for (from, to) in [(&plain, &first), (&first, &renewed), (&first, &plain)] {
+            let mut observed = healthy(from);
+            let mut stuck = observed.pods.pop().unwrap();
+            (stuck.terminating, stuck.ignored) = (true, true);
+            for _ in 0..3 {
+                roll(to, &mut observed);
+                *observed.pods.last_mut().unwrap() = stuck.clone();
+            }
+            assert_eq!(effective_security(to, &observed), to.security);
+        }
     }
 
     /// Restarts at most `limit` outdated pods, one at a time, and returns their number. After each,
@@ -318,14 +338,14 @@ mod tests {
         };
         let halfway = [signs(1, 2), signs(2, 1)];
         assert_eq!(
-            PasswordRotation::step_towards(3, &halfway),
+            PasswordRotation::step_towards(3, &halfway.each_ref()),
             PasswordRotation {
                 with: 2,
                 knows: Some(1)
             }
         );
         assert_eq!(
-            PasswordRotation::step_towards(1, &halfway),
+            PasswordRotation::step_towards(1, &halfway.each_ref()),
             PasswordRotation {
                 with: 1,
                 knows: Some(2)

@@ -11,6 +11,7 @@ use kube::ResourceExt as _;
 
 use super::ObservedCluster;
 use crate::build::{DesiredKubeObjects, build, config_hash, with_dynamic_part};
+use crate::names;
 use crate::record::{AppliedPodSettings, StatefulSetRecord, config_hashes};
 use crate::upgrade_queue::PendingUpgrade;
 use crate::validate::ValidatedClusterSpec;
@@ -79,6 +80,19 @@ pub(super) fn build_effective(
         });
     }
     (objects, update)
+}
+
+/// Gives the console the version of the name servers, which may wait for an update or a check.
+pub(super) fn pin_console(cluster: &ValidatedClusterSpec, objects: &mut DesiredKubeObjects) {
+    let Some(record) = objects.records.get(&names::name_server(&cluster.name)) else {
+        return;
+    };
+    let deployments = objects.deployments.iter_mut();
+    for pod in deployments.filter_map(|own| own.spec.as_mut()?.template.spec.as_mut()) {
+        if let Some(console) = pod.containers.first_mut() {
+            console.image = Some(record.applied.tools_image.clone());
+        }
+    }
 }
 
 /// The existing files, with the keys of the new ones that running brokers take. If somebody has

@@ -40,11 +40,15 @@ impl History {
     }
 
     fn tags(&self) -> BTreeSet<String> {
-        let tag = |(_, pod): (&String, &Value)| {
-            let image = pod["spec"]["containers"][0]["image"].as_str().unwrap();
+        let tag = |container: &Value| {
+            let image = container["image"].as_str().unwrap();
             image.rsplit(':').next().unwrap().to_owned()
         };
-        self.fake.state().all_of("pods").map(tag).collect()
+        let state = self.fake.state();
+        let consoles = (state.all_of("deployments")).map(|(_, own)| &own["spec"]["template"]);
+        let pods = state.all_of("pods").map(|(_, pod)| pod).chain(consoles);
+        let containers = pods.flat_map(|pod| pod["spec"]["containers"].as_array().unwrap());
+        containers.map(tag).collect()
     }
 }
 
@@ -129,6 +133,75 @@ fn a_stateful_set_that_is_scaled_by_hand_gets_its_size_back_and_keeps_its_volume
 }
 
 #[test]
+fn volumes_that_go_with_the_cluster_do_not_go_with_a_stateful_set() {
+    let storage = json!({"whenDeleted": "Delete", "whenScaled": "Delete"});
+    let patch = json!({"broker": {"groups": 2, "storage": storage}});
+    play("2m-2s-async", patch, async |history| {
+        let volumes = |history: &History, set| history.fake.state().volumes_of(set);
+        let before = volumes(history, "demo-broker-0");
+        history.delete("statefulsets", "demo-broker-0");
+        history.come_to_rest().await?;
+        assert_eq!(volumes(history, "demo-broker-0"), before);
+
+        history.edit_spec("mode", json!("multi-master"));
+        history.edit_spec("broker.groups", json!(1));
+        history.come_to_rest().await?;
+        assert_eq!(volumes(history, "demo-broker-0").len(), 1);
+        assert_eq!(volumes(history, "demo-broker-1").len(), 0);
+        history.recreate_cluster(history.spec())?;
+        assert_eq!(volumes(history, "demo-broker-0").len(), 0);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_group_whose_stateful_set_is_deleted_does_not_wait_for_the_others() {
+    let two = json!({"broker": {"groups": 2}});
+    play("multi-master", two, async |history| {
+        history.fake.lose_node_of(&["demo-broker-0-0"]);
+        history.delete("statefulsets", "demo-broker-1");
+        history.wait().await?;
+        assert_eq!(
+            history.facts().writable,
+            ["demo-broker-1".to_owned()].into()
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn a_cluster_that_is_applied_again_starts_the_members_that_it_had() {
+    let failover = json!({"nameServer": {"replicas": 3}, "broker": {"failover": {}}});
+    let seven = json!({"broker": {"replicasPerGroup": 7}});
+    for (mode, patch, new_mode, last) in [
+        ("2m-2s-async", failover, "multi-master", "demo-broker-0-1"),
+        ("dledger", seven, "dledger", "demo-broker-0-6"),
+    ] {
+        play(mode, patch, async |history| {
+            let mut spec = history.spec();
+            spec["mode"] = json!(new_mode);
+            spec["broker"] = json!({"groups": 1, "storage": {"size": "1Gi"}});
+            let file = history.file_of(last).unwrap();
+            history.recreate_cluster(spec)?;
+            history.step(STEP_TIME).await?;
+            let elects = |file: &str| file.contains("enableControllerMode");
+            let new_file = history.file_of(last);
+            assert_eq!(new_file.as_deref().map(elects), Some(elects(&file)));
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_group_that_has_not_elected_yet_grows_after_its_first_election() {
+    play("dledger", json!({}), async |history| {
+        history.change("hibernated", json!(true)).await?;
+        history.change("broker.groups", json!(2)).await?;
+        history.change("broker.replicasPerGroup", json!(5)).await
+    });
+}
+
+#[test]
 fn the_only_copy_is_not_restarted_while_its_claim_is_being_deleted() {
     play("single-master", json!({}), async |history| {
         history.fake.delete_claim_of("demo-broker-0-0");
@@ -162,6 +235,8 @@ fn an_image_that_has_failed_its_check_reaches_no_pod() {
     ];
     for accident in accidents {
         play("multi-master", json!({}), async |history| {
+            history.edit_spec("console", json!({}));
+            history.edit_spec("broker.backup", json!({"to": "s3://backups/mq"}));
             history.change("image.tag", json!("bad")).await?;
             accident(history);
             history.wait().await?;
@@ -174,6 +249,16 @@ fn an_image_that_has_failed_its_check_reaches_no_pod() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn the_image_of_a_first_backup_is_checked() {
+    play("single-master", json!({}), async |history| {
+        history.edit_spec("broker.backup", json!({"to": "s3://backups/mq"}));
+        history.step(STEP_TIME).await?;
+        assert_eq!(history.condition("Progressing")["reason"], "ImageCheck");
+        Ok(())
+    });
 }
 
 #[test]
@@ -275,7 +360,7 @@ fn an_ignored_member_still_counts_for_the_majority() {
 #[test]
 fn a_cluster_keeps_its_version_until_somebody_asks() {
     // The check of a new image would hide a part of the update.
-    let manual = json!({"updates": {"policy": "Manual", "skipImageCheck": true}});
+    let manual = json!({"updates": {"policy": "Manual", "skipImageCheck": true}, "console": {}});
     for interruption in UPDATE_INTERRUPTIONS {
         play("multi-master", manual.clone(), async |history| {
             history.upgrade_operator();
@@ -285,6 +370,20 @@ fn a_cluster_keeps_its_version_until_somebody_asks() {
     play("multi-master", manual, async |history| {
         history.upgrade_operator();
         history.edit_spec("broker.groups", json!(2));
+        history.come_to_rest().await?;
+        assert_eq!(history.tags(), ["v1".to_owned()].into());
+        Ok(())
+    });
+}
+
+#[test]
+fn a_tag_that_is_reverted_while_no_pod_runs_brings_no_update() {
+    let manual = json!({"updates": {"policy": "Manual"}});
+    play("multi-master", manual, async |history| {
+        history.upgrade_operator();
+        history.change("hibernated", json!(true)).await?;
+        history.change("image.tag", json!("bad")).await?;
+        history.change("image", Value::Null).await?;
         history.come_to_rest().await?;
         assert_eq!(history.tags(), ["v1".to_owned()].into());
         Ok(())

@@ -74,18 +74,18 @@ pub(super) const THEMES: &[HistoryTheme] = &[
     },
     HistoryTheme {
         start: r#"{"mode": "multi-master", "broker": {"groups": 2}}"#,
-        fields: &["broker.groups", "mode", "broker.storage.size", "broker.storage.whenScaled", "hibernated"],
+        fields: &["broker.groups", "mode", "broker.storage.size", "broker.storage.whenScaled", "broker.storage.whenDeleted", "hibernated"],
         events: &[ChangeCluster, ChangeObject, DeleteObject, Restore, DeleteAnything, DeleteService, DeleteClaim],
     },
     HistoryTheme {
         start: r#"{"mode": "2m-2s-async", "updates": {"policy": "Manual"}}"#,
-        fields: &["image.tag", "image.tag", "mode", "broker.config", "broker.failover", "listeners", "updates.skipImageCheck"],
+        fields: &["image.tag", "image.tag", "mode", "broker.config", "broker.failover", "listeners", "updates.skipImageCheck", "console", "broker.backup"],
         events: &[ChangeCluster, ChangeCluster, UpgradeOperator, KillOperator, TakeNodePort, Evict, DeleteClaim],
     },
     HistoryTheme {
         start: r#"{"mode": "2m-2s-sync"}"#,
         fields: &["mode", "broker.replicasPerGroup", "broker.failover", "broker.fenced", "broker.groups"],
-        events: &[ChangeCluster, ChangeCluster, LoseNode, DeleteService, DeletePod, Evict, DeleteClaim, ScaleByHand],
+        events: &[ChangeCluster, ChangeCluster, LoseNode, DeleteService, DeletePod, Evict, DeleteClaim, ScaleByHand, RecreateCluster],
     },
     HistoryTheme {
         start: r#"{"mode": "dledger"}"#,
@@ -106,7 +106,7 @@ pub(super) const THEMES: &[HistoryTheme] = &[
     HistoryTheme {
         start: r#"{"mode": "dledger", "broker": {"replicasPerGroup": 5, "storage": {"whenScaled": "Delete"}}}"#,
         fields: &["broker.replicasPerGroup", "hibernated"],
-        events: &[ChangeCluster, RevertCluster, ScaleByHand, LimitPods, DeleteAnything],
+        events: &[ChangeCluster, RevertCluster, ScaleByHand, LimitPods, DeleteAnything, RecreateCluster],
     },
     HistoryTheme {
         start: r#"{"mode": "multi-master", "broker": {"groups": 2}}"#,

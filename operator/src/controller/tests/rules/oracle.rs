@@ -12,6 +12,7 @@ use super::events::validated;
 use super::generators::MAX_GROUP;
 use super::*;
 use crate::controller::secrets::contents;
+use crate::fixtures::owners::is_owned_by;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SafetyRule {
@@ -146,7 +147,7 @@ pub(super) struct ClusterFacts {
     /// The groups whose volumes go with their StatefulSet.
     drops_volumes: BTreeSet<String>,
     has_name_server: bool,
-    /// The image of each StatefulSet.
+    /// The image of each StatefulSet, and of the console.
     images: BTreeMap<String, String>,
 }
 
@@ -238,9 +239,11 @@ impl History {
             writable: BTreeSet::new(),
             drops_volumes: BTreeSet::new(),
             has_name_server: state.has_name_server(),
-            images: (sets.iter())
-                .map(|(name, set)| ((*name).clone(), image_of(&set["spec"]["template"])))
-                .collect(),
+            images: (state
+                .all_of("statefulsets")
+                .chain(state.all_of("deployments")))
+            .map(|(name, set)| (name.clone(), image_of(&set["spec"]["template"])))
+            .collect(),
         };
         let mut groups: BTreeSet<String> = sets.keys().map(|set| (*set).clone()).collect();
         for (name, pod) in state.all_of("pods") {
@@ -704,6 +707,9 @@ impl History {
                 .fake
                 .get("persistentvolumeclaims", &format!("data-{pod}"))
                 .unwrap();
+            if is_owned_by(&claim, "StatefulSet") && !is_owned_by(&claim, "RocketCluster") {
+                return Data.broken(format!("the volume of {pod} would go with its StatefulSet"));
+            }
             let size = |text: &Value| text.as_str().and_then(size_bytes);
             if size(&claim["status"]["capacity"]["storage"]) < size(&storage_of(&spec, pod, "size"))
             {
