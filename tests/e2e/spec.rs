@@ -100,7 +100,7 @@ pub(crate) async fn the_operator_cannot_write_a_spec(space: TestNamespace) -> Re
         &["--subresource=scale", scale],
     ] {
         let error = patch(options).await.err().context("the spec was written")?;
-        expect_error_contains(&error, "cannot patch resource")?;
+        expect_error_contains(&error, "is forbidden")?;
     }
     Ok(())
 }

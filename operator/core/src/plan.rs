@@ -35,7 +35,6 @@ mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use dynamic_config::recorded_keys;
 pub use failover::recorded_controllers;
 pub use image_check::{ObservedImageCheck, image_check_failed, start_check_refused};
 use k8s_openapi::api::apps::v1::StatefulSet;

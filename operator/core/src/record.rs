@@ -39,6 +39,10 @@ pub struct StatefulSetRecord {
     /// The pool that a broker group has now. It keeps it when the spec has the group no more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pool: Option<BrokerPool>,
+    /// The keys that were set in running brokers. When the spec no longer has one, it is set back
+    /// to its default.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) dynamic_keys: BTreeSet<String>,
     /// Why the broker group takes no new messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) close_reason: Option<BrokerGroupCloseReason>,
@@ -75,10 +79,14 @@ impl StatefulSetRecord {
     pub fn read_all<'a>(objects: impl IntoIterator<Item = &'a ObjectMeta>) -> StatefulSetRecords {
         let mut records = StatefulSetRecords::new();
         for meta in objects {
-            if let Some(name) = (meta.name.as_ref()).filter(|name| !records.contains_key(*name))
-                && let Some(record) = Self::read(meta)
-            {
-                records.insert(name.clone(), record);
+            if let Some((name, record)) = meta.name.clone().zip(Self::read(meta)) {
+                // A broker may have started with files that are newer than the first record.
+                let keys = record.dynamic_keys.clone();
+                records
+                    .entry(name)
+                    .or_insert(record)
+                    .dynamic_keys
+                    .extend(keys);
             }
         }
         records
@@ -146,12 +154,12 @@ impl AppliedPodSettings {
     pub(crate) fn has_tools(&self) -> bool {
         self.template.spec.iter().any(|pod| {
             let mut all = (pod.containers.iter()).chain(pod.init_containers.iter().flatten());
-            all.any(is_tool)
+            all.any(|container| is_tool(container, &self.tools_image))
         })
     }
 
-    /// The same settings with the images that our own containers have in `other`, and without
-    /// tools if it has none.
+    /// The same settings with the images that our own containers have in `other`. If that has
+    /// no tools, they are left out, unless a broker would then start without its restore.
     pub(crate) fn with_images_of(mut self, other: &Self) -> Self {
         self.operator_version.clone_from(&other.operator_version);
         // With the same fingerprint, the new images come with an update of the operator, which
@@ -163,9 +171,12 @@ impl AppliedPodSettings {
         if let Some(server) = pod.containers.first_mut() {
             server.image = other.image().map(str::to_owned);
         }
-        self.tools_image.clone_from(&other.tools_image);
+        let image = std::mem::replace(&mut self.tools_image, other.tools_image.clone());
+        let is_tool = |container: &Container| is_tool(container, &image);
+        let restores =
+            (pod.init_containers.iter().flatten()).any(|own| is_tool(own) && own.name == RESTORE);
         for all in std::iter::once(&mut pod.containers).chain(&mut pod.init_containers) {
-            all.retain(|container| !is_tool(container) || other.has_tools());
+            all.retain(|container| !is_tool(container) || restores || other.has_tools());
             for container in all.iter_mut().filter(|container| is_tool(container)) {
                 container.image = Some(other.tools_image.clone());
             }
@@ -174,8 +185,10 @@ impl AppliedPodSettings {
     }
 }
 
-pub(crate) fn is_tool(container: &Container) -> bool {
+/// A cluster without backups may have containers of its own with these names.
+pub(crate) fn is_tool(container: &Container, tools_image: &str) -> bool {
     [BACKUP, RESTORE].contains(&container.name.as_str())
+        && container.image.as_deref() == Some(tools_image)
 }
 
 /// The value of [`AppliedPodSettings::config_hashes`] for these files.

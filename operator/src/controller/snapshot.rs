@@ -25,8 +25,7 @@ use operator_core::build::{
     enforces_auth, listeners_of, password_rotation_of, tls_of,
 };
 use operator_core::plan::{
-    ObservedClaim, ObservedCluster, ObservedConsole, ObservedPod, PodRestartUrgency, recorded_keys,
-    requested_size,
+    ObservedClaim, ObservedCluster, ObservedConsole, ObservedPod, PodRestartUrgency, requested_size,
 };
 use operator_core::record::StatefulSetRecord;
 use operator_core::validate::{ValidatedClusterSpec, size_bytes};
@@ -231,10 +230,6 @@ impl LiveKubeObjects {
             .filter_map(|service| Some((service.name_any(), cluster_ip(service)?)))
             .collect();
         let config_maps = children(&self.config_maps);
-        let dynamic_keys = config_maps
-            .iter()
-            .map(|(name, meta)| (name.clone(), recorded_keys(meta.annotations.as_ref())))
-            .collect();
         let sets = self.stateful_sets.iter().map(|set| &set.metadata);
         let records = StatefulSetRecord::read_all(sets.chain(config_maps.values()));
         let pods = &self.pods;
@@ -263,7 +258,6 @@ impl LiveKubeObjects {
                 .filter_map(|claim| observed_claim(claim, pods)))
             .collect(),
             unusable_tls_secret: None,
-            dynamic_keys,
             config_files: self
                 .config_maps
                 .into_iter()

@@ -454,14 +454,7 @@ fn make_pod(
                 env.insert(environment_name(MASTER), here.to_string());
             }
             if let Some(text) = value_of(PEERS) {
-                // While a group grows, its file also lists members that have no pod yet.
-                let size = all_pods
-                    .iter()
-                    .filter(|p| std::ptr::eq(p.stateful_set, pod.stateful_set))
-                    .count();
-                let existing = Vec::from_iter(text.split(';').take(size)).join(";");
-                dledger_peers =
-                    local_members(&existing, all_pods, addresses).with_context(peers)?;
+                dledger_peers = local_members(text, all_pods, addresses).with_context(peers)?;
                 env.insert(environment_name(PEERS), peer_list(&dledger_peers));
             }
         }

@@ -98,8 +98,7 @@ fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) 
         .containers
         .iter()
         .chain(like.init_containers.iter().flatten());
-    let has_tools = cluster.broker.backup.is_some() || cluster.broker.restore.is_some();
-    let tools = others.find(|container| has_tools && is_tool(container));
+    let tools = others.find(|container| is_tool(container, &cluster.broker.tools_image));
     let mut resources = default_resources("10m", "32Mi", MEMORY_LIMIT_MIB);
     // Users cannot set the resources of this pod, and their ResourceQuota may want a CPU limit.
     let limits = resources.limits.get_or_insert_default();

@@ -99,10 +99,6 @@ pub const MANAGED_BY: &str = "rocketcluster-operator";
 /// report.
 pub const ANNOTATION_CONFIG_HASH: &str = "rocketcluster.io/config-hash";
 
-/// The keys, separated by commas, that were set in the running brokers of a group. When the spec no
-/// longer contains one, the operator sets it back to its default.
-pub const ANNOTATION_DYNAMIC_KEYS: &str = "rocketcluster.io/dynamic-keys";
-
 /// On a volume claim: its broker group was drained or given up, or has never taken messages. So it
 /// may be removed.
 pub const ANNOTATION_RELEASED: &str = "rocketcluster.io/released";
@@ -259,6 +255,7 @@ fn record(
             replicas: broker.replicas(group),
             applied,
             pool,
+            dynamic_keys: dynamic_keys(cluster, group),
             close_reason: broker.closed.get(&group).copied(),
             failover_stage: cluster.failover.stage(group),
             migration_stage: (broker.migration.as_ref())
@@ -430,34 +427,21 @@ fn broker_config_map(cluster: &ValidatedClusterSpec, group: i32) -> ConfigMap {
             )
         })
         .collect();
-    let mut map = config_map(
+    config_map(
         cluster,
         names::broker_group(&cluster.name, group),
         ClusterComponent::Broker,
         Some(group),
         files,
-    );
-    set_dynamic_keys(&mut map, dynamic_keys(cluster, group).into_iter());
-    map
+    )
 }
 
 /// The keys that are set in running brokers of a group.
-pub(crate) fn dynamic_keys(cluster: &ValidatedClusterSpec, group: i32) -> BTreeSet<String> {
+fn dynamic_keys(cluster: &ValidatedClusterSpec, group: i32) -> BTreeSet<String> {
     let pods = 0..cluster.broker.replicas(group);
     pods.map(|ordinal| names::broker_pod(&cluster.name, group, ordinal))
         .flat_map(|pod| broker_dynamic(cluster, &pod).into_keys())
         .collect()
-}
-
-/// Stores in a group's ConfigMap which keys are set in its running brokers.
-pub(crate) fn set_dynamic_keys(map: &mut ConfigMap, keys: impl Iterator<Item = String>) {
-    let keys: Vec<String> = keys.collect();
-    let annotations = map.metadata.annotations.get_or_insert_default();
-    if keys.is_empty() {
-        annotations.remove(ANNOTATION_DYNAMIC_KEYS);
-    } else {
-        annotations.insert(ANNOTATION_DYNAMIC_KEYS.to_owned(), keys.join(","));
-    }
 }
 
 fn ports(ports: &[(&str, i32)]) -> Vec<ServicePort> {

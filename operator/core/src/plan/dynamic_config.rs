@@ -6,8 +6,7 @@ use super::failover::changes_mode;
 use super::gate::{GatedStep, SafetyGate};
 use super::{BrokerConfigUpdate, ObservedCluster, PodRestart, desired_pods};
 use crate::build::{
-    ANNOTATION_DYNAMIC_KEYS, ClusterComponent, DesiredKubeObjects, PERMISSION, allows_writes,
-    broker_dynamic, dynamic_keys, set_dynamic_keys,
+    ClusterComponent, DesiredKubeObjects, PERMISSION, allows_writes, broker_dynamic,
 };
 use crate::keys;
 use crate::validate::ValidatedClusterSpec;
@@ -15,7 +14,7 @@ use crate::validate::ValidatedClusterSpec;
 /// The values to set, for the brokers that answer. A key that was removed from the spec is set to
 /// its default once. Keys that were never in the spec belong to the user and are not touched.
 ///
-/// The group's ConfigMap lists the keys that were set, until they are set back. So this also works
+/// The group's record lists the keys that were set, until they are set back. So this also works
 /// after a restart of the operator.
 pub(super) fn configure(
     cluster: &ValidatedClusterSpec,
@@ -23,18 +22,15 @@ pub(super) fn configure(
     observed: &ObservedCluster,
 ) -> Vec<BrokerConfigUpdate> {
     let mut updates = Vec::new();
-    let mut still_given: BTreeMap<i32, BTreeSet<String>> = BTreeMap::new();
+    let mut still_given: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for place in desired_pods(cluster) {
         if place.component != ClusterComponent::Broker {
             continue;
         }
         let wanted = broker_dynamic(cluster, &place.pod);
-        let none = BTreeSet::new();
-        let given = observed
-            .dynamic_keys
-            .get(&place.stateful_set)
-            .unwrap_or(&none);
-        let dropped = given.iter().filter(|key| !wanted.contains_key(*key));
+        let record = observed.records.get(&place.stateful_set);
+        let given = record.into_iter().flat_map(|record| &record.dynamic_keys);
+        let dropped = given.filter(|key| !wanted.contains_key(*key));
         let reported = observed
             .pod(&place.pod)
             .filter(|pod| !pod.terminating && !changes_mode(cluster, &place, pod))
@@ -42,7 +38,7 @@ pub(super) fn configure(
         let Some(report) = reported else {
             // It may still have the value that it was given.
             still_given
-                .entry(place.group)
+                .entry(place.stateful_set.clone())
                 .or_default()
                 .extend(dropped.cloned());
             continue;
@@ -63,7 +59,7 @@ pub(super) fn configure(
                 && compare(key, &known.default_value())
             {
                 still_given
-                    .entry(place.group)
+                    .entry(place.stateful_set.clone())
                     .or_default()
                     .insert(key.clone());
             }
@@ -78,18 +74,9 @@ pub(super) fn configure(
             });
         }
     }
-    for (group, keys) in still_given.into_iter().filter(|(_, keys)| !keys.is_empty()) {
-        let name = crate::names::broker_group(&cluster.name, group);
-        let map = objects
-            .config_maps
-            .iter_mut()
-            .find(|map| map.metadata.name.as_deref() == Some(&name));
-        if let Some(map) = map {
-            let all: BTreeSet<String> = dynamic_keys(cluster, group)
-                .into_iter()
-                .chain(keys)
-                .collect();
-            set_dynamic_keys(map, all.into_iter());
+    for (name, keys) in still_given {
+        if let Some(record) = objects.records.get_mut(&name) {
+            record.dynamic_keys.extend(keys);
         }
     }
     updates
@@ -115,14 +102,4 @@ pub(super) fn hold_fences(
         !update.changes.is_empty()
     });
     waiting
-}
-
-/// The keys that are listed in a ConfigMap.
-pub fn recorded_keys(annotations: Option<&BTreeMap<String, String>>) -> BTreeSet<String> {
-    annotations
-        .and_then(|all| all.get(ANNOTATION_DYNAMIC_KEYS))
-        .into_iter()
-        .flat_map(|list| list.split(','))
-        .map(str::to_owned)
-        .collect()
 }

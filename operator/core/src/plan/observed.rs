@@ -46,8 +46,6 @@ pub struct ObservedCluster {
     pub claims: BTreeMap<String, ObservedClaim>,
     /// Why the TLS Secret of the spec cannot be used, if no server has it yet.
     pub unusable_tls_secret: Option<String>,
-    /// Keys that were set in running brokers, by StatefulSet, as stored in its ConfigMap.
-    pub dynamic_keys: BTreeMap<String, BTreeSet<String>>,
     /// The configuration files in each ConfigMap.
     pub config_files: BTreeMap<String, BTreeMap<String, String>>,
     /// It is the cluster's turn to take over what this version of the operator changes.

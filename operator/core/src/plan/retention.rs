@@ -55,6 +55,12 @@ impl ObservedClaim {
         self.owners().any(|owner| owner.kind == kind)
     }
 
+    /// Whether it goes with a StatefulSet, or with a former cluster of this name.
+    fn follows_owner(&self, cluster: &ValidatedClusterSpec) -> bool {
+        (self.is_owned_by(STATEFUL_SET) || self.is_owned_by(CLUSTER))
+            && !self.owners().any(|owner| is_cluster(owner, cluster))
+    }
+
     /// Its record, unless it is about to go with a former cluster.
     pub(super) fn kept_record(&self) -> Option<ClaimRecord> {
         let is_kept =
@@ -86,10 +92,8 @@ pub(super) fn kept_groups<'a>(
     observed: &'a ObservedCluster,
 ) -> impl Iterator<Item = i32> + 'a {
     let kept = observed.claims.iter().filter(|(_, claim)| {
-        // Claims follow their deleted owners a moment later.
-        let follows = (claim.is_owned_by(STATEFUL_SET) || claim.is_owned_by(CLUSTER))
-            && !claim.owners().any(|owner| is_cluster(owner, cluster));
-        !claim.is_terminating() && !claim.is_released() && !follows
+        // The claims of a deleted StatefulSet follow it a moment later.
+        !claim.is_terminating() && !claim.is_released() && !claim.follows_owner(cluster)
     });
     kept.filter_map(|(pod, _)| names::group_of(pod))
 }
@@ -170,7 +174,8 @@ pub(super) fn apply(
         }
         let close_reason = group.and_then(|group| cluster.broker.closed.get(&group));
         let is_released = is_removed || close_reason == Some(&BrokerGroupCloseReason::New);
-        let former_owner = (observed.stateful_set(&name)).filter(|_| !deletes_claims(set));
+        let live = observed.stateful_set(&name);
+        let former_owner = live.filter(|_| !deletes_claims(set));
         let stays = |owner: &&OwnerReference| {
             !is_cluster(owner, cluster) && !former_owner.is_some_and(|set| is_same(owner, set))
         };
@@ -193,11 +198,11 @@ pub(super) fn apply(
         for (pod, claim) in observed.claims_of(&name) {
             let mut owners = Vec::from_iter(claim.owners().filter(stays).cloned());
             let goes_with_pod = storage.when_scaled == VolumeRetentionPolicy::Delete
-                && names::ordinal_of(pod) >= Some(replicas);
-            let goes_with_former_cluster = owners.iter().any(|owner| owner.kind == CLUSTER);
-            owners.extend(
-                (second_owner.clone()).filter(|_| !goes_with_pod && !goes_with_former_cluster),
-            );
+                && names::ordinal_of(pod) >= Some(replicas)
+                && (observed.pod(pod).is_some() || claim.is_owned_by("Pod"));
+            let is_live = |owner| live.is_some_and(|set| is_same(owner, set));
+            let may_adopt = claim.owners().any(is_live) || !claim.follows_owner(cluster);
+            owners.extend((second_owner.clone()).filter(|_| may_adopt && !goes_with_pod));
             let has_owners = owners.len() == claim.owners().count()
                 && claim.owners().all(|owner| owners.contains(owner));
             if !has_owners

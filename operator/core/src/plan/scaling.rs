@@ -549,9 +549,18 @@ impl ScalingPlanner<'_> {
         };
         let entry = lost::entry(self.cluster, self.observed, group);
         let absent_since = lost::absent_since(self.cluster, self.observed, group);
-        let is_unused = self.check(GatedStep::DiscardGroup(group)).is_ok();
+        let discards = self.check(GatedStep::DiscardGroup(group));
+        let is_unused = discards.is_ok();
         if is_unused || self.check(GatedStep::GiveUpGroup(group)).is_ok() {
             self.remove(group, is_closed || is_unused, &mut scale_in);
+            self.scaling.scale_in = Some(scale_in);
+            return;
+        }
+        // An unused group is not drained: it could then open again without the topics of the others.
+        if let Err(blocker) = discards
+            && blocker.risk != StepRisk::UnreadMessages
+        {
+            (scale_in.waiting, scale_in.remedy) = (Some(blocker.why), blocker.remedy);
             self.scaling.scale_in = Some(scale_in);
             return;
         }
@@ -571,8 +580,12 @@ impl ScalingPlanner<'_> {
             }
         };
         let closes = self.check(GatedStep::CloseGroup(group));
-        // The keys of a closed group have moved already.
-        let moves = (!is_closed).then(|| self.check(GatedStep::MoveQueues(group)));
+        let copies = metadata_to_migrate(self.cluster, &from, &own, &stay);
+        // The keys of a closed group have moved already, unless it got an ordered topic back later.
+        let mut copied = copies.iter().flat_map(|copy| &copy.topics);
+        let moves_keys =
+            !is_closed || copied.any(|topic| has_pinned_keys(self.cluster, &self.known, topic));
+        let moves = moves_keys.then(|| self.check(GatedStep::MoveQueues(group)));
         let blockers = [closes.clone().err(), moves.and_then(Result::err)];
         if let Some(refusal) = blockers.into_iter().flatten().find(|b| b.remedy.is_some()) {
             self.cluster
@@ -588,7 +601,6 @@ impl ScalingPlanner<'_> {
             });
             return;
         }
-        let copies = metadata_to_migrate(self.cluster, &from, &own, &stay);
         let ready = if let (Err(blocker), false) = (closes, is_closed) {
             scale_in.waiting = Some(blocker.why);
             self.scaling.copies.extend(copies);

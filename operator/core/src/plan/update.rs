@@ -82,9 +82,12 @@ pub(super) fn build_effective(
     (objects, update)
 }
 
-/// Gives the console the version of the name servers, which may wait for an update or a check.
+/// Gives the console the image of the brokers' tools, or else the version of the name servers. Both
+/// may wait for an update or a check.
 pub(super) fn pin_console(cluster: &ValidatedClusterSpec, objects: &mut DesiredKubeObjects) {
-    let Some(record) = objects.records.get(&names::name_server(&cluster.name)) else {
+    let with_tools = objects.records.values().find(|own| own.applied.has_tools());
+    let name_servers = objects.records.get(&names::name_server(&cluster.name));
+    let Some(record) = with_tools.or(name_servers) else {
         return;
     };
     let deployments = objects.deployments.iter_mut();

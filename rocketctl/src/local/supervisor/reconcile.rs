@@ -17,7 +17,6 @@ use operator_core::plan::scaling::ScaleInBlockingBacklog;
 use operator_core::plan::{
     DisruptivePlanStep, ObservedCluster, ObservedPod, PlannedMembershipChange, ReconcilePlan,
     RefusalReason, Waits, desired_pods, effective_security, plan, recorded_controllers,
-    recorded_keys,
 };
 use operator_core::status::{SCALE_IN_REMEDY, removal};
 use operator_core::validate::{SecuritySettings, ValidatedClusterSpec};
@@ -245,15 +244,6 @@ impl LocalClusterSupervisor {
                 .desired_pods
                 .iter()
                 .map(|pod| (pod.name.clone(), pod.address.ip().to_string()))
-                .collect(),
-            dynamic_keys: self
-                .applied_objects
-                .config_maps
-                .iter()
-                .filter_map(|map| {
-                    let keys = recorded_keys(map.metadata.annotations.as_ref());
-                    Some((map.metadata.name.clone()?, keys))
-                })
                 .collect(),
             takes_update: true,
             ..ObservedCluster::default()

@@ -204,6 +204,15 @@ fn keys_move_only_for_topics_that_the_user_names() {
 }
 
 #[test]
+fn an_ordered_topic_that_returns_to_a_closed_group_is_not_copied() {
+    let mut seen = observed(&groups(2, json!({})), &[&[], &["!k:4"]]);
+    note(&mut seen, 1, BrokerGroupCloseReason::Leaving);
+    let next = plan(&groups(1, json!({})), &seen);
+    assert_eq!(next.scaling.copies, []);
+    assert!(next.scaling.scale_in.unwrap().is_refused);
+}
+
+#[test]
 fn a_closed_group_goes_when_everything_is_read() {
     let three = groups(3, json!({}));
     let ignoring =

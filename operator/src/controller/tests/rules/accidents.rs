@@ -170,6 +170,15 @@ fn a_group_whose_stateful_set_is_deleted_does_not_wait_for_the_others() {
 }
 
 #[test]
+fn a_fence_ends_although_the_files_of_its_group_are_deleted() {
+    let fenced = json!({"broker": {"groups": 2, "fenced": ["demo-broker-1-0"]}});
+    play("multi-master", fenced, async |history| {
+        history.delete("configmaps", "demo-broker-1");
+        history.change("broker.fenced", Value::Null).await
+    });
+}
+
+#[test]
 fn a_cluster_that_is_applied_again_starts_the_members_that_it_had() {
     let failover = json!({"nameServer": {"replicas": 3}, "broker": {"failover": {}}});
     let seven = json!({"broker": {"replicasPerGroup": 7}});
@@ -257,6 +266,18 @@ fn the_image_of_a_first_backup_is_checked() {
         history.edit_spec("broker.backup", json!({"to": "s3://backups/mq"}));
         history.step(STEP_TIME).await?;
         assert_eq!(history.condition("Progressing")["reason"], "ImageCheck");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_cluster_does_not_wake_up_without_its_restore() {
+    play("single-master", json!({}), async |history| {
+        history.change("hibernated", json!(true)).await?;
+        let backup = json!({"to": "s3://backups/mq", "restoreWhenEmpty": true});
+        history.change("broker.backup", backup).await?;
+        let set = history.fake.get("statefulsets", "demo-broker-0").unwrap();
+        assert!(set["spec"].to_string().contains("restore-pod"));
         Ok(())
     });
 }
