@@ -403,9 +403,9 @@ spec:
                       antiAffinity:
                         default: Preferred
                         description: |-
-                          Whether the brokers of a group, and the name servers, may share a node. Preferred (the
-                          default): only if there are not enough nodes. Required: never; a pod without a node of its
-                          own waits. A change restarts the pods one by one.
+                          Whether the pods of one broker group, of the name servers or of the console may share a
+                          node. Preferred (the default): only if there are not enough nodes. Required: never; a pod
+                          without a node of its own waits. A change restarts the pods one by one.
                         enum:
                         - Preferred
                         - Required
@@ -857,9 +857,9 @@ spec:
                       zoneSpread:
                         default: Preferred
                         description: |-
-                          How the brokers of a group, and the name servers, are spread over zones. Preferred (the
-                          default): as far as nodes have room. Required: evenly, and over at least two; a pod without
-                          such a place waits. A change restarts the pods one by one.
+                          How the pods of one broker group, of the name servers or of the console are spread over
+                          zones. Preferred (the default): as far as nodes have room. Required: evenly, and over at
+                          least two; a pod without such a place waits. A change restarts the pods one by one.
                         enum:
                         - Preferred
                         - Required
@@ -1221,9 +1221,9 @@ spec:
                       antiAffinity:
                         default: Preferred
                         description: |-
-                          Whether the brokers of a group, and the name servers, may share a node. Preferred (the
-                          default): only if there are not enough nodes. Required: never; a pod without a node of its
-                          own waits. A change restarts the pods one by one.
+                          Whether the pods of one broker group, of the name servers or of the console may share a
+                          node. Preferred (the default): only if there are not enough nodes. Required: never; a pod
+                          without a node of its own waits. A change restarts the pods one by one.
                         enum:
                         - Preferred
                         - Required
@@ -1675,9 +1675,9 @@ spec:
                       zoneSpread:
                         default: Preferred
                         description: |-
-                          How the brokers of a group, and the name servers, are spread over zones. Preferred (the
-                          default): as far as nodes have room. Required: evenly, and over at least two; a pod without
-                          such a place waits. A change restarts the pods one by one.
+                          How the pods of one broker group, of the name servers or of the console are spread over
+                          zones. Preferred (the default): as far as nodes have room. Required: evenly, and over at
+                          least two; a pod without such a place waits. A change restarts the pods one by one.
                         enum:
                         - Preferred
                         - Required
@@ -2056,9 +2056,9 @@ spec:
                       antiAffinity:
                         default: Preferred
                         description: |-
-                          Whether the brokers of a group, and the name servers, may share a node. Preferred (the
-                          default): only if there are not enough nodes. Required: never; a pod without a node of its
-                          own waits. A change restarts the pods one by one.
+                          Whether the pods of one broker group, of the name servers or of the console may share a
+                          node. Preferred (the default): only if there are not enough nodes. Required: never; a pod
+                          without a node of its own waits. A change restarts the pods one by one.
                         enum:
                         - Preferred
                         - Required
@@ -2510,9 +2510,9 @@ spec:
                       zoneSpread:
                         default: Preferred
                         description: |-
-                          How the brokers of a group, and the name servers, are spread over zones. Preferred (the
-                          default): as far as nodes have room. Required: evenly, and over at least two; a pod without
-                          such a place waits. A change restarts the pods one by one.
+                          How the pods of one broker group, of the name servers or of the console are spread over
+                          zones. Preferred (the default): as far as nodes have room. Required: evenly, and over at
+                          least two; a pod without such a place waits. A change restarts the pods one by one.
                         enum:
                         - Preferred
                         - Required
@@ -3428,7 +3428,7 @@ spec:
                 - step
                 type: object
               selector:
-                description: A label selector for the broker pods, for the scale subresource.
+                description: "For the scale subresource: a label selector for the first broker of each of these groups."
                 type: string
               upToDateBrokers:
                 description: The number of brokers that run with the requested settings.

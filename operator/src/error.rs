@@ -27,6 +27,7 @@ impl Error {
     /// The reason for a condition, and the label for a metric.
     pub fn reason(&self) -> &'static str {
         match self {
+            Self::Api { source, .. } if is_invalid(source) => operator_core::status::OBJECT_INVALID,
             Self::Api { .. } => "ApiCallFailed",
             Self::Foreign { .. } => "ObjectNotOurs",
             Self::Secret { .. } => operator_core::plan::RefusalReason::SecretNotUsable.as_str(),
@@ -39,7 +40,8 @@ impl Error {
         match self {
             Self::Foreign { .. } | Self::Secret { .. } => true,
             Self::Api { source, .. } => {
-                matches!(&**source, kube::Error::Api(status) if is_forbidden_secret(status))
+                is_invalid(source)
+                    || matches!(&**source, kube::Error::Api(status) if is_forbidden_secret(status))
             }
         }
     }

@@ -112,6 +112,8 @@ pub(crate) struct FakeKubeState {
     pub(crate) sources: BTreeMap<String, migration::FakeSourceBroker>,
     /// Kinds that the operator may not read.
     pub(crate) forbidden: BTreeSet<&'static str>,
+    /// Kinds whose changes the API server refuses as invalid.
+    pub(crate) invalid: BTreeSet<&'static str>,
     /// The response of a webhook that refuses every Ingress.
     pub(crate) refuses_ingresses: Option<String>,
     /// The address that each broker has looked up at its start, by the uid of its pod.
@@ -424,6 +426,17 @@ impl FakeKube {
         if state.forbidden.contains(plural) {
             let message = format!("the service account cannot get resource \"{plural}\"");
             return failure(403, &message);
+        }
+        if parts.method == Method::PATCH && state.invalid.contains(plural) {
+            return failure(422, "spec: Invalid value");
+        }
+        let ports = body["spec"]["ports"].as_array().into_iter().flatten();
+        let mut node_ports = ports.filter_map(|port| port["nodePort"].as_i64());
+        if let Some(port) = node_ports.find(|port| state.taken_ports.contains(port)) {
+            let message = format!(
+                "spec.ports[0].nodePort: Invalid value: {port}: provided port is already allocated"
+            );
+            return failure(422, &message);
         }
         let is_patched = |(kind, _, own): &FakeObjectKey| {
             parts.method == Method::PATCH && kind == plural && Some(own.as_str()) == name
@@ -854,6 +867,13 @@ impl FakeKubeState {
             (&Method::PATCH, Some(_)) if plural == "persistentvolumeclaims" && self.no_growth => {
                 failure(403, "the storage class does not allow it")
             }
+            (&Method::PATCH, Some(claim))
+                if plural == "persistentvolumeclaims"
+                    && claim["spec"]["volumeName"].is_null()
+                    && body["spec"]["resources"].is_object() =>
+            {
+                failure(422, "spec is immutable except for bound claims")
+            }
             (&Method::PATCH, _) if plural == "ingresses" && self.refuses_ingresses.is_some() => {
                 failure(403, self.refuses_ingresses.as_deref().unwrap_or_default())
             }
@@ -1002,14 +1022,6 @@ impl FakeKubeState {
             self.put(key.clone(), object);
             return respond(200, &self.objects[&key]);
         }
-        let ports = body["spec"]["ports"].as_array().into_iter().flatten();
-        let mut node_ports = ports.filter_map(|port| port["nodePort"].as_i64());
-        if let Some(port) = node_ports.find(|port| self.taken_ports.contains(port)) {
-            let message = format!(
-                "spec.ports[0].nodePort: Invalid value: {port}: provided port is already allocated"
-            );
-            return failure(422, &message);
-        }
         let is_new = there.is_none();
         let mut object = there.unwrap_or_else(|| json!({"metadata": {}}));
         if let Some(before) = self.applied.get(&key) {
@@ -1150,7 +1162,8 @@ impl ClusterAdmin for FakeKube {
             return BTreeMap::new();
         }
         let state = self.state();
-        let (with_inventory, unread) = (request.inventory, request.unread);
+        let (with_inventory, with_users, unread) =
+            (request.inventory, request.users, request.unread);
         let targets = request
             .name_servers
             .into_iter()
@@ -1173,7 +1186,10 @@ impl ClusterAdmin for FakeKube {
                 Some((
                     name.clone(),
                     ObservedServerStatus {
-                        inventory: report.inventory.filter(|_| with_inventory),
+                        inventory: (report.inventory.filter(|_| with_inventory)).map(|mut own| {
+                            own.users.retain(|_, _| with_users);
+                            Arc::new(own)
+                        }),
                         unread: report.unread.filter(|_| {
                             let asked = unread.as_ref().map(|group| format!("demo-{group}"));
                             asked == Some(split_pod_name(&name).0)
@@ -1268,11 +1284,17 @@ impl ClusterAdmin for FakeKube {
     async fn publish_external_addresses(
         &self,
         name_server: &str,
-        addresses: &BTreeMap<String, String>,
+        addresses: &BTreeMap<String, Option<String>>,
     ) -> Result<(), AdminRequestError> {
         let mut state = self.state();
         let pod = state.pod_at(name_server);
-        state.announced.insert(pod, addresses.clone());
+        let table = state.announced.entry(pod).or_default();
+        table.retain(|own, _| addresses.contains_key(own));
+        table.extend(
+            addresses
+                .iter()
+                .filter_map(|(own, new)| Some((own.clone(), new.clone()?))),
+        );
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use config::properties::Properties;
 use operator_core::api::{GROUP, MAX_NAME_LENGTH, VERSION};
-use operator_core::validate::{OperatorDefaults, validate};
+use operator_core::validate::{AUTHENTICATION_KEYS, OperatorDefaults, TLS_KEYS, validate};
 use serde_json::{Map, Value, json};
 
 use crate::manifest;
@@ -62,6 +62,8 @@ impl ConvertedRocketClusterManifest {
 }
 
 const OLD_GROUP: &str = "rocketmq.apache.org/";
+/// Upstream's default of `brokerClusterName`.
+const DEFAULT_CLUSTER_NAME: &str = "DefaultCluster";
 
 fn convert(objects: &[Value]) -> Result<Vec<ConvertedRocketClusterManifest>> {
     let of_old_operator = |kind: &str| -> Vec<&Value> {
@@ -171,6 +173,20 @@ impl LegacyClusterToConvert<'_> {
                 }
             }
         }
+        let is_security = |key: &str| {
+            AUTHENTICATION_KEYS
+                .iter()
+                .chain(&TLS_KEYS)
+                .any(|own| *own == key)
+        };
+        let removed = config
+            .iter()
+            .filter(|(key, value)| is_security(key) && *value != "false");
+        let removed = Vec::from_iter(removed.map(|(key, _)| key.as_str())).join(", ");
+        if !removed.is_empty() {
+            self.warnings.push(format!("{removed}: the new cluster is open to everybody until you set spec.security, and make a RocketUser for each account"));
+        }
+        config.retain(|key, _| !is_security(key));
         let mut failover = None;
         let (mode, replicas) = match (self.election, self.slaves_per_broker_group) {
             (MasterElectionBackend::Controller, slaves) => {
@@ -248,10 +264,11 @@ impl LegacyClusterToConvert<'_> {
             add(&mut spec, "nameServer", "replicas", Some(replicas.into()));
         }
         let mut name = self.name.to_ascii_lowercase().replace(['.', '_'], "-");
-        name.truncate(MAX_NAME_LENGTH);
         if !name.starts_with(|c: char| c.is_ascii_lowercase()) {
             name = format!("mq-{name}");
         }
+        name.truncate(MAX_NAME_LENGTH);
+        let name = name.trim_end_matches('-');
         if name != self.name {
             warnings.push(format!("the object {} is named {name} now", self.name));
         }
@@ -377,7 +394,7 @@ fn convert_broker(
         .as_str()
         .is_some_and(|list| !list.is_empty())
     {
-        old.warnings.push(format!("Broker {name}: spec.nameServers: the new cluster has name servers of its own; give clients the address in status.nameServers"));
+        old.warnings.push(format!("Broker {name}: spec.nameServers: the new cluster has name servers of its own; give clients the address in status.nameServers.address"));
     }
     old.converted(new)
 }
@@ -424,7 +441,7 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedRocketClusterMani
         name: name_of(first).to_owned(),
         ..LegacyClusterToConvert::default()
     };
-    let mut names = BTreeSet::new();
+    let (mut names, mut cluster_name) = (BTreeSet::new(), None);
     for set in brokers {
         let replicas = set["spec"]["replicas"].as_i64().unwrap_or(1);
         let files = files_of(
@@ -457,9 +474,8 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedRocketClusterMani
             continue;
         }
         old.broker_group_count += replicas;
-        if let Some(name) = value("brokerName").filter(|name| names.insert(name.clone())) {
-            old.warnings.push(format!("the broker name {name} becomes {}-0 and so on: consumers of the old brokers' last messages need the old cluster until they have read them", name_of(first)));
-        }
+        names.extend(value("brokerName"));
+        cluster_name = cluster_name.or_else(|| value("brokerClusterName"));
         if old.broker_confs.is_empty() {
             old.broker_confs = files;
         }
@@ -476,12 +492,17 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedRocketClusterMani
     old.slaves_per_broker_group =
         (old.slaves_per_broker_group + old.broker_group_count - 1) / old.broker_group_count;
     let mut new = old.spec();
-    add(
-        &mut new,
-        "broker",
-        "namePrefix",
-        Some(name_of(first).into()),
-    );
+    // A migration needs the old names, and they cannot be changed later.
+    let cluster_name = cluster_name.unwrap_or_else(|| DEFAULT_CLUSTER_NAME.to_owned());
+    new.insert("clusterName".to_owned(), cluster_name.into());
+    remove_name_keys(&mut new);
+    if i64::try_from(names.len()) == Ok(old.broker_group_count) {
+        add(&mut new, "broker", "names", Some(json!(names)));
+    } else {
+        let prefix = name_of(first);
+        add(&mut new, "broker", "namePrefix", Some(prefix.into()));
+        old.warnings.push(format!("the files do not have one brokerName for each group, so they become {prefix}-0 and so on: a migration needs the old ones in spec.broker.names"));
+    }
     add_from_stateful_set(&mut new, "broker", first);
     if let Some(servers) = runs("mqnamesrv").first() {
         let replicas = servers["spec"]["replicas"].clone();
@@ -492,6 +513,13 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedRocketClusterMani
         "the memory of the JVM: resources that were made for it can be smaller now".to_owned(),
     );
     Some(old.converted(new))
+}
+
+/// Takes the keys out of `spec.broker.config` that have become fields.
+fn remove_name_keys(spec: &mut Map<String, Value>) {
+    if let Some(config) = spec["broker"]["config"].as_object_mut() {
+        config.retain(|key, _| !["brokerName", "brokerClusterName"].contains(&key.as_str()));
+    }
 }
 
 fn add_from_stateful_set(spec: &mut Map<String, Value>, part: &str, set: &Value) {
@@ -578,7 +606,7 @@ mod tests {
         assert_eq!(
             cluster["spec"],
             json!({
-                "mode": "2m-2s-async",
+                "mode": "2m-2s-async", "clusterName": "DefaultCluster",
                 "broker": {
                     "groups": 2, "replicasPerGroup": 2, "namePrefix": "rocketmq-master",
                     "config": {"autoCreateTopicEnable": "false"},
@@ -590,9 +618,22 @@ mod tests {
         assert!(
             warnings
                 .iter()
-                .any(|s| s.contains("the broker name orders")),
+                .any(|s| s.contains("they become rocketmq-master-0")),
             "{warnings:?}"
         );
+    }
+
+    #[test]
+    fn stateful_sets_keep_their_names_and_lose_their_accounts_with_a_warning() {
+        let text = include_str!("../tests/convert/stateful-sets.yaml")
+            .replace("replicas: 2", "replicas: 1")
+            .replace("brokerId=0", "brokerClusterName=shop\n      aclEnable=true");
+        let ConvertedRocketClusterManifest { cluster, warnings } = converted(&text);
+        let (spec, all) = (&cluster["spec"], warnings.join("\n"));
+        assert_eq!(spec["clusterName"], "shop");
+        assert_eq!(spec["broker"]["names"], json!(["orders"]));
+        assert_eq!(spec["broker"]["config"].get("aclEnable"), None);
+        assert!(all.contains("aclEnable: the new cluster is open"), "{all}");
     }
 
     /// Two groups with a StatefulSet of three brokers each, and one name server.

@@ -167,6 +167,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         }],
         brokers: vec![target("broker-a", &from), target("broker-b", &to)],
         inventory: true,
+        users: true,
         unread: Some("broker-b".to_owned()),
     };
     let wire = RemotingClusterAdmin::default();

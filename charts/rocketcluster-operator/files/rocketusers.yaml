@@ -355,15 +355,6 @@ spec:
                 description: The number of broker groups, without one that is being removed.
                 format: int32
                 type: integer
-              whenDeleted:
-                description: |-
-                  What happens when this object is deleted. A change of spec.whenDeleted is in effect when it
-                  is here.
-                enum:
-                - Retain
-                - Delete
-                - null
-                type: string
             type: object
         required:
         - spec

@@ -41,6 +41,12 @@ struct AddressResolver<'a> {
 }
 
 impl AddressResolver<'_> {
+    /// The listener's counterpart of the inner Service `name`.
+    fn service(&self, name: &str) -> Option<&Service> {
+        let name = names::listener_service(name, &self.listener.name);
+        self.services.get(name.as_str()).copied()
+    }
+
     /// The host at which `port` leads to the same pods as the inner Service `name`; `None` until
     /// Kubernetes has provided that way. `pod` is one of these pods.
     fn host(
@@ -53,7 +59,7 @@ impl AddressResolver<'_> {
         let listener = self.listener;
         let given = listener.host_of(name, is_name_server);
         let node = || self.observed.pod(pod?)?.node_ip.clone();
-        let service = (self.services).get(names::listener_service(name, &listener.name).as_str());
+        let service = self.service(name);
         match listener.r#type {
             // Until a pod restarts, these ports of its node may belong to another listener.
             ListenerType::HostPort => {
@@ -96,6 +102,9 @@ impl AddressResolver<'_> {
                 let missing =
                     || format!("{pod} has no address of the listener {} yet", listener.name);
                 found.missing.get_or_insert_with(missing);
+                if is_broker && self.service(name).is_some() {
+                    found.pending.insert(pod.clone());
+                }
                 continue;
             };
             let address = host_port(&host, port);
@@ -116,16 +125,23 @@ impl AddressResolver<'_> {
 }
 
 /// The table that name servers need: for each listener, the address with which a broker registers,
-/// and the one for clients. Brokers read there where the gRPC ports are.
-pub fn address_mapping(observed: &ObservedCluster) -> BTreeMap<String, String> {
+/// and the one for clients. Brokers read there where the gRPC ports are. `None`: the last one stays,
+/// see [`ListenerAddresses::pending`].
+pub fn address_mapping(observed: &ObservedCluster) -> BTreeMap<String, Option<String>> {
     let mut table = BTreeMap::new();
     for (listener, found) in &observed.listeners {
-        let main = found.brokers.iter().map(|found| (BROKER_PORT, found));
-        let grpc = found.grpc.iter().map(|found| (BROKER_GRPC_PORT, found));
-        table.extend(main.chain(grpc).filter_map(|(port, (pod, external))| {
-            let own = host_port(observed.broker_ips.get(pod)?, port);
-            Some((external_address_key(listener, &own), external.clone()))
-        }));
+        for (port, known) in [
+            (BROKER_PORT, &found.brokers),
+            (BROKER_GRPC_PORT, &found.grpc),
+        ] {
+            table.extend(known.keys().chain(&found.pending).filter_map(|pod| {
+                let own = host_port(observed.broker_ips.get(pod)?, port);
+                Some((
+                    external_address_key(listener, &own),
+                    known.get(pod).cloned(),
+                ))
+            }));
+        }
     }
     table
 }

@@ -295,6 +295,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         resize::plan_resize(&mut cluster, observed)
     };
     refusals.extend(staged.refusals);
+    refusals.extend(reject_unknown_fence(&cluster));
     let images = if acts {
         image_check::decide(&cluster, observed, |image| guard.is_good(image))
     } else {
@@ -307,6 +308,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         failover::FailoverRolloutPlan::default()
     };
     let (mut objects, update) = update::build_effective(&cluster, observed);
+    let update = update.or_else(|| guard.pending_update(&cluster));
     images.hold_templates(observed, &mut objects);
     update::pin_console(&cluster, &mut objects);
     refusals.extend(images.refusal);
@@ -468,6 +470,23 @@ fn reject_dledger_switch(
     })
 }
 
+/// A fence for a broker that the cluster does not have is a typo, or has outlived its broker.
+fn reject_unknown_fence(cluster: &ValidatedClusterSpec) -> Option<RejectedSpecChange> {
+    let broker = &cluster.broker;
+    let exists = |pod: &str| {
+        let place = names::group_of(pod).zip(names::ordinal_of(pod));
+        place.is_some_and(|(group, ordinal)| {
+            broker.groups.contains_key(&group)
+                && ordinal < broker.replicas(group).max(broker.replicas_per_group)
+        })
+    };
+    let pod = broker.fenced.iter().find(|pod| !exists(pod))?;
+    Some(RejectedSpecChange {
+        reason: RefusalReason::UnknownBroker,
+        message: format!("there is no broker pod {pod}: take it out of spec.broker.fenced"),
+    })
+}
+
 /// Keeps the volume claims of existing StatefulSets, because they cannot be changed. If the spec
 /// asks for larger volumes, or a pool for another class, the result says so.
 fn keep_claims(
@@ -482,7 +501,9 @@ fn keep_claims(
             continue;
         };
         let replaced = &cluster.broker.replaced_volumes;
-        let staying = (observed.claims_of(&name)).filter(|(pod, _)| !replaced.contains(*pod));
+        // A claim can grow only when it is bound.
+        let staying = (observed.claims_of(&name))
+            .filter(|(pod, claim)| !replaced.contains(*pod) && claim.volume.is_some());
         let smallest = (staying.map(|(_, claim)| &claim.size)).min_by_key(|size| size_bytes(size));
         let is_broker = name != names::name_server(&cluster.name);
         let Some(live) = observed.stateful_set(&name) else {

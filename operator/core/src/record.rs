@@ -6,6 +6,7 @@
 //! none. ConfigMaps are applied first, so the copy is never the older one. Both go with the
 //! cluster, so the claims of a broker group have what its volumes cannot start without.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use config::properties::config_hash;
@@ -68,25 +69,26 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-impl StatefulSetRecord {
-    /// The record in an object; `None` if it has none that can be read.
-    pub fn read(meta: &ObjectMeta) -> Option<Self> {
-        serde_json::from_str(meta.annotations.as_ref()?.get(ANNOTATION_RECORD)?).ok()
-    }
+fn annotation(meta: &ObjectMeta) -> Option<&String> {
+    meta.annotations.as_ref()?.get(ANNOTATION_RECORD)
+}
 
-    /// The records in these objects. Of those with the same name the first one counts, so
-    /// StatefulSets must come before ConfigMaps.
+impl StatefulSetRecord {
+    /// The records in these objects that can be read. Of those with the same name the first one
+    /// counts, so StatefulSets must come before ConfigMaps.
     pub fn read_all<'a>(objects: impl IntoIterator<Item = &'a ObjectMeta>) -> StatefulSetRecords {
         let mut records = StatefulSetRecords::new();
-        for meta in objects {
-            if let Some((name, record)) = meta.name.clone().zip(Self::read(meta)) {
+        let mut seen = BTreeSet::new();
+        let texts =
+            (objects.into_iter()).filter_map(|meta| meta.name.as_ref().zip(annotation(meta)));
+        for (name, text) in texts.filter(|copy| seen.insert(*copy)) {
+            let Ok(record) = serde_json::from_str::<Self>(text) else {
+                continue;
+            };
+            match records.entry(name.clone()) {
+                Entry::Vacant(entry) => drop(entry.insert(record)),
                 // A broker may have started with files that are newer than the first record.
-                let keys = record.dynamic_keys.clone();
-                records
-                    .entry(name)
-                    .or_insert(record)
-                    .dynamic_keys
-                    .extend(keys);
+                Entry::Occupied(first) => first.into_mut().dynamic_keys.extend(record.dynamic_keys),
             }
         }
         records
@@ -116,7 +118,7 @@ pub(crate) struct ClaimRecord {
 
 impl ClaimRecord {
     pub(crate) fn read(meta: &ObjectMeta) -> Option<Self> {
-        serde_json::from_str(meta.annotations.as_ref()?.get(ANNOTATION_RECORD)?).ok()
+        serde_json::from_str(annotation(meta)?).ok()
     }
 }
 
@@ -226,6 +228,8 @@ pub(crate) struct RolloutRecord {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ComponentRolloutRecord {
     pub(crate) last_good: Option<RevertibleSettings>,
+    /// The fingerprint of the component's spec at that time.
+    pub(crate) last_good_spec: String,
     /// A server has run with another image since, and may have written what the old one cannot
     /// read.
     pub(crate) has_run_other_image: bool,
@@ -237,8 +241,10 @@ pub(crate) struct ComponentRolloutRecord {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Rollback {
-    /// A fingerprint of the object, its generation and the version of the operator.
+    /// A fingerprint of the object and its generation.
     pub(crate) scope: String,
+    /// A fingerprint of the servers' images. Within a scope, only another operator changes them.
+    pub(crate) images: String,
     /// The pod that failed.
     pub(crate) uid: Option<String>,
     pub(crate) why: String,

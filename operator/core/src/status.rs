@@ -34,7 +34,7 @@ use crate::api::{
     RocketClusterStatus, ScaleInStatus,
 };
 use crate::build::{
-    BROKER_GRPC_PORT, BROKER_PORT, ClusterComponent, LABEL_CLUSTER, LABEL_COMPONENT,
+    BROKER_GRPC_PORT, BROKER_PORT, ClusterComponent, LABEL_CLUSTER, LABEL_COMPONENT, LABEL_GROUP,
     NAME_SERVER_PORT, configured_role,
 };
 use crate::names;
@@ -87,8 +87,13 @@ const NOT_STARTED_WAIT_SECONDS: i64 = 60;
 /// can spare no other. At the end of a planned restart, a leader may not have heard from everybody
 /// yet.
 const MISSING_WAIT_SECONDS: i64 = 60;
-/// A Secret that is missing or wrong for so long makes the cluster `Stalled`.
-const SECRET_WAIT_SECONDS: i64 = 120;
+/// A Secret that is missing or wrong, or an object that is invalid, for so long makes the cluster
+/// `Stalled`.
+const STALLED_GRACE_SECONDS: i64 = 120;
+/// Reason of a condition: the spec of the cluster is refused as a whole.
+pub const INVALID_SPEC: &str = "InvalidSpec";
+/// Reason of a condition: the API server refuses an object that servers need as invalid.
+pub const OBJECT_INVALID: &str = "ObjectInvalid";
 /// Reason of a condition: a step takes too long. Deployments use the same reason.
 pub const DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
 
@@ -263,11 +268,7 @@ pub fn status(
             .map(|(group, brokers)| group_status(cluster, group, brokers))
             .collect(),
         groups: scaled_groups(cluster),
-        selector: Some(format!(
-            "{LABEL_CLUSTER}={},{LABEL_COMPONENT}={}",
-            cluster.name,
-            ClusterComponent::Broker.as_str()
-        )),
+        selector: Some(scale_selector(cluster)),
         desired_brokers: Some(count(rows.len())),
         ready_brokers: Some(brokers_with(|row| row.ready)),
         up_to_date_brokers: Some(brokers_with(|row| row.up_to_date)),
@@ -282,6 +283,21 @@ pub fn status(
     status
 }
 
+/// One pod of each group that `spec.broker.groups` counts. A HorizontalPodAutoscaler takes the
+/// number of selected pods for the current scale.
+fn scale_selector(cluster: &ValidatedClusterSpec) -> String {
+    let component = ClusterComponent::Broker.as_str();
+    let mut selector = format!(
+        "{LABEL_CLUSTER}={},{LABEL_COMPONENT}={component},apps.kubernetes.io/pod-index=0",
+        cluster.name
+    );
+    if let Some(groups) = cluster.broker.scaled_groups.clone() {
+        let groups = Vec::from_iter(groups.map(|group| group.to_string())).join(",");
+        selector.push_str(&[",", LABEL_GROUP, " in (", &groups, ")"].concat());
+    }
+    selector
+}
+
 /// The groups of the pool that `spec.broker.groups` counts, up to the last one that has opened. A
 /// spec without that field keeps them.
 fn scaled_groups(cluster: &ValidatedClusterSpec) -> Option<i32> {
@@ -290,18 +306,14 @@ fn scaled_groups(cluster: &ValidatedClusterSpec) -> Option<i32> {
     let own = broker
         .groups
         .range(wanted.start..)
-        .take_while(|(group, pool)| {
+        .zip(wanted.start..)
+        .map_while(|((group, pool), expected)| {
             let is_surplus =
                 pool.first_group == wanted.start && !broker.desired_groups.contains(group);
-            wanted.contains(group) || is_surplus
+            (*group == expected && (wanted.contains(group) || is_surplus)).then_some(group)
         });
-    let opened =
-        own.filter(|(group, _)| broker.closed.get(group) != Some(&BrokerGroupCloseReason::New));
-    Some(
-        opened
-            .last()
-            .map_or(0, |(group, _)| group + 1 - wanted.start),
-    )
+    let opened = own.filter(|group| broker.closed.get(group) != Some(&BrokerGroupCloseReason::New));
+    Some(opened.last().map_or(0, |group| group + 1 - wanted.start))
 }
 
 fn progressing_condition(
@@ -523,6 +535,11 @@ fn updating(version: &str) -> ConditionUpdate {
     ConditionUpdate::new(UPDATE_PENDING, true, UPDATING, message)
 }
 
+/// Whether the update that a status reports as begun is the one to this version.
+pub fn is_updating_to(status: Option<&RocketClusterStatus>, version: &str) -> bool {
+    find(status, UPDATE_PENDING).is_some_and(|own| own.message == updating(version).message)
+}
+
 /// The last known status, with the note that the update to this version begins now.
 pub fn with_update_started(
     previous: Option<&RocketClusterStatus>,
@@ -644,7 +661,7 @@ pub fn failed(
         let last = previous.cloned().unwrap_or_default();
         with_unknown_availability(last, generation, previous, now)
     });
-    let why_not = if only_user && !may_be_delivered(reason, previous, now) {
+    let why_not = if only_user && !is_in_grace_period(reason, previous, now) {
         ConditionUpdate::new(STALLED, true, reason, message)
     } else {
         was_refused.unwrap_or_else(|| ConditionUpdate::new(RECONCILING, true, reason, message))
@@ -671,13 +688,13 @@ pub fn failed(
     status
 }
 
-/// Whether the problem is a Secret that another controller, such as cert-manager, may still
-/// deliver.
-fn may_be_delivered(reason: &str, previous: Option<&RocketClusterStatus>, now: &Time) -> bool {
+/// Whether another controller may still solve the problem: cert-manager delivers a Secret, or
+/// Kubernetes finishes the deletion of an object whose fields cannot be changed.
+fn is_in_grace_period(reason: &str, previous: Option<&RocketClusterStatus>, now: &Time) -> bool {
     let degraded = find(previous, DEGRADED).filter(|c| c.status == "True");
     let since = degraded.map_or(now, |c| &c.last_transition_time);
-    reason == RefusalReason::SecretNotUsable.as_str()
-        && now.0.as_second() - since.0.as_second() < SECRET_WAIT_SECONDS
+    [RefusalReason::SecretNotUsable.as_str(), OBJECT_INVALID].contains(&reason)
+        && now.0.as_second() - since.0.as_second() < STALLED_GRACE_SECONDS
 }
 
 fn with_condition(

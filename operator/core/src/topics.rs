@@ -36,9 +36,13 @@ use crate::api::{
 use crate::names;
 use crate::plan::scaling::{COMPACTION, FIFO};
 use crate::status::{
-    ConditionUpdate, HIBERNATED, PAUSED, READY, RECONCILING, STALLED, condition, count,
+    ConditionUpdate, HIBERNATED, INVALID_SPEC, PAUSED, READY, RECONCILING, STALLED, condition,
+    count,
 };
 use crate::text::list;
+
+/// Reason of a condition: the spec of the cluster has a field that the operator does not know.
+pub const CLUSTER_NOT_READABLE: &str = "ClusterNotReadable";
 
 /// The group with which tools and the console read messages.
 const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
@@ -603,9 +607,9 @@ pub struct MetadataReconcileBlocker {
 }
 
 impl MetadataReconcileBlocker {
-    /// Whether the cluster is paused or hibernated, which lasts until a person ends it.
+    /// Whether the cluster is paused, hibernated or refused, which lasts until a person ends it.
     pub fn is_stopped_by_user(&self) -> bool {
-        [PAUSED, HIBERNATED].contains(&self.reason)
+        [PAUSED, HIBERNATED, INVALID_SPEC, CLUSTER_NOT_READABLE].contains(&self.reason)
     }
 }
 
@@ -625,7 +629,12 @@ pub fn blocked_status(
     // The last known numbers stay.
     let last = declaration.status.as_ref();
     let groups = last.and_then(|last| last.ready_broker_groups.zip(last.total_broker_groups));
-    status_with(declaration, vec![ready, goes_on], groups, now)
+    let mut status = status_with(declaration, vec![ready, goes_on], groups, now);
+    // A deletion is recorded only by a plan.
+    if status.when_deleted == Some(VolumeRetentionPolicy::Delete) {
+        status.when_deleted = last.and_then(|last| last.when_deleted);
+    }
+    status
 }
 
 /// The status of an object after the changes of a plan were made, other than `failures`. `owners`
@@ -777,7 +786,8 @@ fn status_with(
         name: Some(declaration.name.clone()),
         total_broker_groups,
         ready_broker_groups,
-        when_deleted: Some(declaration.when_deleted),
+        when_deleted: (!matches!(declaration.patch, MetadataPatch::User(_)))
+            .then_some(declaration.when_deleted),
         credentials: declaration.credentials().cloned(),
         binding: last.and_then(|status| status.binding.clone()),
     }

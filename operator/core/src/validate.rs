@@ -118,6 +118,10 @@ pub struct RolloutFindings {
     pub failed_pods: BTreeSet<String>,
     /// Pods have the last good settings instead of those of the spec.
     pub is_rolled_back: bool,
+    /// The rollback concerns more than images, so an update of the operator does not repair it.
+    pub has_bad_settings: bool,
+    /// The last good images of the components whose spec is the last good one.
+    pub(crate) images_of_same_spec: BTreeSet<String>,
 }
 
 /// A message did not get through a broker group.
@@ -403,7 +407,7 @@ pub fn validate(
     for key in spec.labels.keys().filter(|key| is_reserved(key)) {
         problems.add("spec.labels", format!("{key} belongs to the operator"));
     }
-    check_fenced(&name, spec, &desired_groups, replicas, &mut problems);
+    check_fenced(&name, spec, &mut problems);
     let security = SecuritySettings::from_spec(&name, spec.security.as_ref());
     check_security(&name, spec, &security, &mut problems);
 
@@ -599,25 +603,14 @@ fn check_egress(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     }
 }
 
-fn check_fenced(
-    name: &str,
-    spec: &RocketClusterSpec,
-    groups: &BTreeSet<i32>,
-    replicas: i32,
-    problems: &mut SpecFieldErrors,
-) {
+/// Only a plan knows whether the pod exists, because one that is being removed may be fenced, too.
+fn check_fenced(name: &str, spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     for pod in &spec.broker.fenced {
         let prefix = format!("{name}-broker-");
-        let numbers = pod
-            .strip_prefix(&prefix)
-            .and_then(|rest| rest.split_once('-'));
-        let is_there = numbers.is_some_and(|(group, ordinal)| {
-            group.parse().is_ok_and(|group| groups.contains(&group))
-                && ordinal
-                    .parse()
-                    .is_ok_and(|n: i32| (0..replicas).contains(&n))
-        });
-        if !is_there {
+        let place = names::group_of(pod).zip(names::ordinal_of(pod));
+        let is_broker_pod =
+            place.is_some_and(|(group, ordinal)| *pod == names::broker_pod(name, group, ordinal));
+        if !is_broker_pod {
             problems.add(
                 "spec.broker.fenced",
                 format!("there is no broker pod \"{pod}\"; they are named {prefix}0-0 and so on"),
@@ -925,7 +918,7 @@ fn check_restore(restore: &RestoreSpec, pod: &PodOverrides, problems: &mut SpecF
 }
 
 /// Keys of broker.conf that `spec.security.authentication` sets.
-const AUTHENTICATION_KEYS: [&str; 6] = [
+pub const AUTHENTICATION_KEYS: [&str; 6] = [
     "authenticationEnabled",
     "authorizationEnabled",
     "initAuthenticationUser",
@@ -934,7 +927,7 @@ const AUTHENTICATION_KEYS: [&str; 6] = [
     "aclEnable",
 ];
 /// Keys of both files that `spec.security.tls` sets.
-const TLS_KEYS: [&str; 2] = ["tlsConfigFile", "useTLS"];
+pub const TLS_KEYS: [&str; 2] = ["tlsConfigFile", "useTLS"];
 
 /// The keys of access control and TLS may be set only where `spec.security` does not set them.
 fn check_security(

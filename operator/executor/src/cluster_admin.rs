@@ -29,7 +29,7 @@ use remoting::client::{ClientConfig, RemotingClient};
 
 use crate::backup_agent;
 use crate::error::AdminRequestError;
-use crate::inventory::MetadataInventoryCache;
+use crate::inventory::{MetadataInventoryCache, add_users};
 use crate::migration::{self, SourceToInspect};
 
 /// The servers to ask.
@@ -40,6 +40,8 @@ pub struct InspectServersRequest {
     /// Whether to read the topics and consumer groups of all masters, and the order topics of the
     /// name servers.
     pub inventory: bool,
+    /// Whether to read their users, too.
+    pub users: bool,
     /// The group (`brokerName`) whose master is asked what consumers have not read.
     pub unread: Option<String>,
 }
@@ -130,11 +132,11 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     ) -> Result<(), AdminRequestError>;
 
     /// Stores in the name server at `ip:port` the addresses of all listeners, by
-    /// [`protocol::constants::external_address_key`].
+    /// [`protocol::constants::external_address_key`]. A key without a value keeps the one it has.
     async fn publish_external_addresses(
         &self,
         name_server: &str,
-        addresses: &BTreeMap<String, String>,
+        addresses: &BTreeMap<String, Option<String>>,
     ) -> Result<(), AdminRequestError>;
 
     /// Asks the dledger leader or name server at `ip:port` to change the members of this group, or
@@ -222,7 +224,7 @@ impl ClusterAdmin for RemotingClusterAdmin {
         &self,
         request: InspectServersRequest,
     ) -> BTreeMap<String, ObservedServerStatus> {
-        let with_inventory = request.inventory;
+        let (with_inventory, with_users) = (request.inventory, request.users);
         let unread = request.unread.as_deref();
         let asked = stream::iter(request.name_servers).map(|target| async move {
             let mut report = self.name_server(&target).await;
@@ -252,6 +254,9 @@ impl ClusterAdmin for RemotingClusterAdmin {
             if let Some(report) = report.as_mut().filter(|r| is_master(&r.replication)) {
                 if with_inventory {
                     report.inventory = self.inventories.fetch(&self.admin, &target.address).await;
+                }
+                if with_users && let Some(known) = report.inventory.take() {
+                    report.inventory = add_users(known, &self.admin, &target.address).await;
                 }
                 if unread == Some(target.broker_name.as_str()) {
                     report.unread = ok_or_log(self.admin.unread_messages(&target.address).await);
@@ -342,12 +347,12 @@ impl ClusterAdmin for RemotingClusterAdmin {
     async fn publish_external_addresses(
         &self,
         name_server: &str,
-        addresses: &BTreeMap<String, String>,
+        addresses: &BTreeMap<String, Option<String>>,
     ) -> Result<(), AdminRequestError> {
         let (admin, space) = (&self.admin, EXTERNAL_ADDRESSES);
         let known = admin.kv_list_of(name_server, space).await?;
         for (own, external) in addresses {
-            if known.get(own) != Some(external) {
+            if let Some(external) = external.as_ref().filter(|new| known.get(own) != Some(new)) {
                 admin.put_kv_on(name_server, space, own, external).await?;
             }
         }

@@ -60,6 +60,21 @@ impl MetadataInventoryCache {
     }
 }
 
+/// Adds the users of a broker, if the cluster has any. `None` if the broker does not answer.
+pub(super) async fn add_users(
+    mut inventory: Arc<BrokerMetadataInventory>,
+    admin: &AdminClient,
+    broker: &str,
+) -> Option<Arc<BrokerMetadataInventory>> {
+    if admin.client().signs() {
+        let users = admin.users(broker, "").await.ok()?.into_iter();
+        Arc::make_mut(&mut inventory).users = users
+            .map(|user| (user.username, user.password.as_deref() != Some("")))
+            .collect();
+    }
+    Some(inventory)
+}
+
 #[cfg(test)]
 mod tests {
     use protocol::body::TopicConfig;

@@ -34,6 +34,7 @@ pub async fn observe(
     let asks = required_reports(cluster, observed);
     let mut request = InspectServersRequest {
         inventory: asks.inventory,
+        users: asks.users,
         unread: asks.unread.map(|group| cluster.broker.name(group)),
         ..InspectServersRequest::default()
     };

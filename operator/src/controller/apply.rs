@@ -54,11 +54,12 @@ pub(super) async fn apply(
         apply_optional(context, cluster, wanted, live).await?
     };
     // A listener is opened, or gets another type, only when the cluster has the protection of the
-    // same spec.
+    // same spec. Every type includes ClusterIP, so a change to that only closes something.
     let open = BTreeSet::from_iter(seen.services.values().filter_map(listener_of));
     optional.retain(|own| {
         listener_of(&own.metadata).is_none_or(|listener| {
             open.contains(&listener)
+                || listener.1 == "ClusterIP" && open.iter().any(|(name, _)| *name == listener.0)
                 || policies.is_empty() && !lacks_security(cluster, &seen.observed, listener.0)
         })
     });
@@ -113,7 +114,11 @@ fn lacks_security(cluster: &RocketCluster, observed: &ObservedCluster, listener:
     observed.unusable_tls_secret.is_some()
         || pods.any(|pod| {
             let lacks_tls = wanted.tls.as_ref().is_some_and(|tls| {
-                (pod.tls.as_ref()).is_none_or(|own| tls.mode == enforcing && own.mode != enforcing)
+                let admits_anybody =
+                    tls.require_client_certificates && !pod.requires_client_certificates;
+                (pod.tls.as_ref()).is_none_or(|own| {
+                    tls.mode == enforcing && (own.mode != enforcing || admits_anybody)
+                })
             });
             let admits_plain = pod.listener(listener).is_some_and(|own| {
                 let inherited = pod.tls.as_ref().is_some_and(|tls| tls.mode == enforcing);

@@ -14,7 +14,7 @@ use operator_executor::ClusterAdmin;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::controller::election_watch::ElectionWatcher;
-use crate::controller::secrets::AdminClientCache;
+use crate::controller::secrets::{AdminClientCache, BrokerPasswordCache};
 use crate::controller::snapshot::CompressedClusterSnapshot;
 use crate::controller::snapshot_cache::ClusterSnapshotCache;
 use crate::controller::topics::{MetadataObjectCache, UserSecretCache};
@@ -54,6 +54,7 @@ pub struct ReconcileContext {
     /// The topics, consumer groups and users of each cluster.
     pub(crate) metadata: MetadataObjectCache,
     pub(crate) clients: AdminClientCache,
+    pub(crate) broker_passwords: BrokerPasswordCache,
     pub(crate) passwords: UserSecretCache,
     pub(crate) elections: ElectionWatcher,
     pub(crate) zones: NodeZoneCache,
@@ -90,6 +91,7 @@ impl ReconcileContext {
             snapshots: ClusterSnapshotCache::default(),
             metadata: MetadataObjectCache::default(),
             clients: AdminClientCache::default(),
+            broker_passwords: BrokerPasswordCache::default(),
             passwords: UserSecretCache::default(),
             elections: ElectionWatcher::default(),
             zones: NodeZoneCache::default(),

@@ -98,6 +98,33 @@ impl AdminClientCache {
     }
 }
 
+/// The passwords in the brokers' Secrets, by namespace and name of the cluster and their number.
+#[derive(Default)]
+pub(crate) struct BrokerPasswordCache(Mutex<HashMap<(String, String), HashMap<i32, String>>>);
+
+impl BrokerPasswordCache {
+    fn get(&self, namespace: &str, name: &str, number: i32) -> Option<String> {
+        let key = (namespace.to_owned(), name.to_owned());
+        self.0.lock().ok()?.get(&key)?.get(&number).cloned()
+    }
+
+    fn insert(&self, namespace: &str, name: &str, number: i32, password: Option<&String>) {
+        if let (Ok(mut all), Some(password)) = (self.0.lock(), password) {
+            if all.len() >= MAX_CACHE_ENTRIES {
+                all.clear();
+            }
+            let own = all.entry((namespace.to_owned(), name.to_owned()));
+            own.or_default().insert(number, password.clone());
+        }
+    }
+
+    fn forget(&self, namespace: &str, name: &str) {
+        if let Ok(mut all) = self.0.lock() {
+            all.remove(&(namespace.to_owned(), name.to_owned()));
+        }
+    }
+}
+
 /// The way to the servers of a cluster. Makes the Secrets that are missing, and renews
 /// certificates.
 pub(super) async fn cluster_admin(
@@ -186,6 +213,10 @@ impl SecretReconciler<'_> {
         observed: &ObservedCluster,
     ) -> Result<Option<OperatorClientCredentials>, Error> {
         let now = effective_security(self.validated, observed);
+        if now.authentication.is_none() {
+            let (namespace, cluster) = (&self.validated.namespace, &self.validated.name);
+            self.context.broker_passwords.forget(namespace, cluster);
+        }
         if now.is_disabled() {
             return Ok(None);
         }
@@ -271,23 +302,23 @@ impl SecretReconciler<'_> {
         );
         // Running brokers know only the password with which they started. If the Secret was
         // deleted, it gets the same one again.
-        let last = self
-            .context
-            .clients
-            .get(&self.validated.namespace, cluster)
-            .and_then(|(identity, _)| identity.user);
-        let make = || match last.filter(|(name, _)| *name == user) {
-            Some((name, password)) => Ok(SecretData::from([
-                (security::USERNAME.to_owned(), name),
-                (security::PASSWORD.to_owned(), password),
-            ])),
-            None => Ok(security::user(&user, random()?)),
+        let (known, namespace) = (&self.context.broker_passwords, &self.validated.namespace);
+        let make = || {
+            let password = known.get(namespace, cluster, number);
+            Ok(match password {
+                Some(password) => SecretData::from([
+                    (security::USERNAME.to_owned(), user.clone()),
+                    (security::PASSWORD.to_owned(), password),
+                ]),
+                None => security::user(&user, random()?),
+            })
         };
         let make = || make().map(|own| security::broker_secret_data(&own, admin));
         let Some(own) = self.ensure(&name, OPAQUE, make).await? else {
             return Ok(None);
         };
         check_user(&name, &own)?;
+        known.insert(namespace, cluster, number, own.get(security::PASSWORD));
         let wanted = security::broker_secret_data(&own, admin);
         if wanted != own && !self.validated.paused {
             self.change(&name, &wanted).await?;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::io::BufReader;
+use std::io::{Write as _, read_to_string};
 use std::sync::Arc;
 
 use flate2::Compression;
@@ -22,7 +22,7 @@ use kube::{Api, Resource, ResourceExt};
 use operator_core::build::{
     ANNOTATION_IGNORE, ANNOTATION_REBUILD, ANNOTATION_RESTART, CLAIM, ClusterComponent,
     LABEL_CLUSTER, LABEL_COMPONENT, LABEL_MANAGED_BY, LABEL_ZONE, MANAGED_BY, REBUILD_ACCEPT_LOSS,
-    enforces_auth, listeners_of, password_rotation_of, tls_of,
+    enforces_auth, listeners_of, password_rotation_of, requires_client_certificates, tls_of,
 };
 use operator_core::plan::{
     ObservedClaim, ObservedCluster, ObservedConsole, ObservedPod, PodRestartUrgency, requested_size,
@@ -100,8 +100,9 @@ impl CompressedClusterSnapshot {
 
     /// `None` if it cannot be read, which leads to a new read of the objects.
     pub(super) fn unpack(&self, cluster: &ValidatedClusterSpec) -> Option<ClusterSnapshot> {
-        let read: LiveKubeObjects =
-            serde_json::from_reader(BufReader::new(ZlibDecoder::new(&*self.objects))).ok()?;
+        // serde_json reads a string several times as fast as a stream.
+        let json = read_to_string(ZlibDecoder::new(&*self.objects)).ok()?;
+        let read: LiveKubeObjects = serde_json::from_str(&json).ok()?;
         let mut seen = read.into_snapshot(cluster, &self.servers);
         seen.observed.events.clone_from(&self.events);
         Some(seen)
@@ -214,7 +215,7 @@ fn children<K: Resource>(objects: &[K]) -> OwnedKubeObjects {
 impl LiveKubeObjects {
     pub(super) fn pack(&self) -> Option<Arc<[u8]>> {
         let mut packed = ZlibEncoder::new(Vec::new(), Compression::fast());
-        serde_json::to_writer(&mut packed, self).ok()?;
+        packed.write_all(&serde_json::to_vec(self).ok()?).ok()?;
         packed.finish().ok().map(Arc::from)
     }
 
@@ -403,6 +404,7 @@ fn observed_pod(pod: &Pod) -> ObservedPod {
         tls: pod.spec.as_ref().and_then(tls_of),
         listeners: pod.spec.as_ref().map(listeners_of).unwrap_or_default(),
         enforces_users: pod.spec.as_ref().is_some_and(enforces_auth),
+        requires_client_certificates: pod.spec.as_ref().is_some_and(requires_client_certificates),
         signs: pod.spec.as_ref().and_then(password_rotation_of),
         server: None,
     }

@@ -51,7 +51,7 @@ pub(super) async fn write_invalid(
     let status = status::refused(
         &context.defaults.tag,
         cluster.metadata.generation,
-        "InvalidSpec",
+        status::INVALID_SPEC,
         &invalid.to_string(),
         cluster.status.as_ref(),
         &now(),

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use operator_core::api::RocketCluster;
+use operator_core::api::{RocketCluster, UpdatePolicy};
 use operator_core::plan::ReconcilePlan;
 use operator_core::status;
 use operator_core::upgrade_queue::{
@@ -38,14 +38,19 @@ pub(super) async fn try_start(
         update.waits = Some(UpgradeBlocker::hibernated());
         return Ok(Some(update));
     }
-    // An earlier reconcile has begun.
-    if is_updating(cluster) {
+    // An earlier reconcile has begun. A later version may repair that update, unless it needs a
+    // request of its own.
+    let is_manual = cluster.spec.updates.policy == UpdatePolicy::Manual;
+    if is_updating(cluster)
+        && (!is_manual || status::is_updating_to(cluster.status.as_ref(), &update.to))
+    {
         return Ok(None);
     }
     let asked = is_forced(cluster, &update);
     if !asked {
         let updates = &cluster.spec.updates;
-        update.waits = policy_blocker(updates, &update, plan.is_converged(), now().0);
+        let is_settled = plan.is_converged() && !plan.cluster.rollout.has_bad_settings;
+        update.waits = policy_blocker(updates, &update, is_settled, now().0);
         if update.waits.is_some() {
             return Ok(Some(update));
         }

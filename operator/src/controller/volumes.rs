@@ -171,7 +171,10 @@ pub(super) async fn expand(
             let name = claim.name_any();
             let number = name.strip_prefix(&prefix).map(str::parse::<u32>);
             let mut replaced = step.replaced.iter();
-            matches!(number, Some(Ok(_))) && replaced.all(|pod| name != format!("{CLAIM}-{pod}"))
+            let is_bound = (claim.spec.as_ref()).is_some_and(|spec| spec.volume_name.is_some());
+            matches!(number, Some(Ok(_)))
+                && is_bound
+                && replaced.all(|pod| name != format!("{CLAIM}-{pod}"))
         };
         let mut all_grown = true;
         for claim in all.items.iter().filter(is_own) {

@@ -25,15 +25,24 @@ const AUTHORITIES: &str = "ca.crt";
 const PREFIX: &str = "AWS_";
 
 /// The values of `AWS_…` and of [`AUTHORITIES`]. It has no `Debug`, so that it gets into no log.
-pub(crate) struct S3Settings(BTreeMap<String, String>);
+pub(crate) struct S3Settings {
+    values: BTreeMap<String, String>,
+    /// The directory is empty. Then a role of the machine must not be used instead, because
+    /// the endpoint may be missing, too.
+    lacks_secret: bool,
+}
 
 impl S3Settings {
     pub(crate) fn read() -> Result<Self, BackupError> {
         let variables = std::env::vars_os()
             .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         let mut all: BTreeMap<_, _> = variables.filter(|(n, _)| n.starts_with(PREFIX)).collect();
+        let mut lacks_secret = false;
         if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) {
             let files = read_files(Path::new(&directory));
+            // The names of the kubelet's own entries begin with two dots.
+            let mut entries = fs::read_dir(&directory).into_iter().flatten().flatten();
+            lacks_secret = entries.all(|own| own.file_name().to_string_lossy().starts_with(".."));
             let files = files.map_err(BackupError::io("read", directory))?;
             // A token belongs to one key.
             if files.contains_key("AWS_ACCESS_KEY_ID") {
@@ -41,17 +50,20 @@ impl S3Settings {
             }
             all.extend(files);
         }
-        Ok(Self(all))
+        Ok(Self {
+            values: all,
+            lacks_secret,
+        })
     }
 
     pub(crate) fn checksum(&self) -> String {
-        checksum(format!("{:?}", self.0).as_bytes())
+        checksum(format!("{:?} {}", self.values, self.lacks_secret).as_bytes())
     }
 
     pub(crate) fn client(&self, url: &str) -> object_store::Result<AmazonS3> {
         // Another part of the program may have installed it already.
         let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-        let mut roots = match self.0.get(AUTHORITIES) {
+        let mut roots = match self.values.get(AUTHORITIES) {
             Some(text) => Certificate::from_pem_bundle(text.as_bytes())?,
             None => Vec::new(),
         };
@@ -69,7 +81,7 @@ impl S3Settings {
         let mut builder = AmazonS3Builder::new()
             .with_client_options(options)
             .with_retry(retry);
-        for (name, value) in &self.0 {
+        for (name, value) in &self.values {
             if name.starts_with("AWS_ENDPOINT") && value.starts_with("http://") {
                 builder = builder.with_allow_http(true);
             }
@@ -79,10 +91,12 @@ impl S3Settings {
         }
         let builder = builder.with_url(url);
         let client = builder.clone().build()?;
-        if self.0.contains_key("AWS_ACCESS_KEY_ID") {
+        if self.values.contains_key("AWS_ACCESS_KEY_ID") {
             return Ok(client);
         }
-        let provider = ErrorTaggingCredentialProvider(Arc::clone(client.credentials()));
+        let provider = ErrorTaggingCredentialProvider(
+            (!self.lacks_secret).then(|| Arc::clone(client.credentials())),
+        );
         builder.with_credentials(Arc::new(provider)).build()
     }
 }
@@ -94,14 +108,20 @@ pub(crate) struct MissingS3Credentials(#[source] pub(crate) object_store::Error)
 
 /// Marks the errors of the library's provider, which have the same type as those of S3.
 #[derive(Debug)]
-struct ErrorTaggingCredentialProvider(AwsCredentialProvider);
+struct ErrorTaggingCredentialProvider(Option<AwsCredentialProvider>);
 
 #[async_trait::async_trait]
 impl CredentialProvider for ErrorTaggingCredentialProvider {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
-        let credential = self.0.get_credential().await;
+        let credential = match &self.0 {
+            Some(provider) => provider.get_credential().await,
+            None => Err(object_store::Error::Generic {
+                store: "S3",
+                source: "the Secret does not exist, or is empty".into(),
+            }),
+        };
         credential.map_err(|error| object_store::Error::Generic {
             store: "S3",
             source: Box::new(MissingS3Credentials(error)),
@@ -133,15 +153,32 @@ mod tests {
     use crate::objects::BackupRepository;
 
     #[tokio::test]
-    async fn a_role_without_credentials_gets_a_hint() {
-        let settings = [
-            ("AWS_ROLE_ARN", "role"),
-            ("AWS_WEB_IDENTITY_TOKEN_FILE", "/missing/token"),
-        ];
-        let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let client = S3Settings(settings.into()).client("s3://bucket").unwrap();
-        let repository = BackupRepository::from_store(Arc::new(client), "", "s3://bucket");
-        let error = repository.subdirectories().await.unwrap_err().to_string();
-        assert!(error.contains("set AWS_ACCESS_KEY_ID"), "{error}");
+    async fn a_role_without_credentials_gets_a_hint_and_does_not_replace_a_secret() {
+        for lacks_secret in [false, true] {
+            let values = [
+                ("AWS_ROLE_ARN", "role"),
+                ("AWS_WEB_IDENTITY_TOKEN_FILE", "/missing/token"),
+            ];
+            let values = values
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .into();
+            let client = S3Settings {
+                values,
+                lacks_secret,
+            }
+            .client("s3://bucket")
+            .unwrap();
+            let repository = BackupRepository::from_store(Arc::new(client), "", "s3://bucket");
+            let error = repository.subdirectories().await.unwrap_err();
+            assert!(
+                error.to_string().contains("set AWS_ACCESS_KEY_ID"),
+                "{error}"
+            );
+            assert_eq!(
+                format!("{error:?}").contains("the Secret does not exist"),
+                lacks_secret,
+                "{error:?}"
+            );
+        }
     }
 }

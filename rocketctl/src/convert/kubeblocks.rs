@@ -102,11 +102,7 @@ fn convert_cluster(
     let mut new = old.spec();
     // Names that are not valid for an object are changed, but clients know the cluster by this one.
     new.insert("clusterName".to_owned(), name_of(cluster).into());
-    if let Some(config) = new["broker"]["config"].as_object_mut() {
-        config.retain(|key, _| {
-            !["brokerName", "brokerClusterName", "aclEnable"].contains(&key.as_str())
-        });
-    }
+    super::remove_name_keys(&mut new);
     let name = |file: &&str| {
         Some(
             Properties::parse(file.as_bytes())

@@ -41,8 +41,14 @@ pub struct MetadataResourceStatus {
     pub binding: Option<ServiceBindingReference>,
 }
 
-/// The fields of [`MetadataResourceStatus`] that only users have.
-pub(super) const USER_STATUS_FIELDS: [&str; 2] = ["credentials", "binding"];
+/// The fields of [`MetadataResourceStatus`] that objects of this kind never have.
+pub(super) fn unused_fields(kind: &str) -> &'static [&'static str] {
+    match kind {
+        "RocketTopic" | "RocketConsumerGroup" => &["credentials", "binding"],
+        "RocketUser" => &["whenDeleted"],
+        _ => &[],
+    }
+}
 
 /// The accounts of a user in the brokers.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]

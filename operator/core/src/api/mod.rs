@@ -108,8 +108,7 @@ pub fn crds() -> Vec<CustomResourceDefinition> {
 }
 
 fn finalize_crd(mut crd: CustomResourceDefinition) -> CustomResourceDefinition {
-    let kind = crd.spec.names.kind.as_str();
-    let shares_status_with_users = ["RocketTopic", "RocketConsumerGroup"].contains(&kind);
+    let unused_fields = metadata_status::unused_fields(&crd.spec.names.kind);
     for version in &mut crd.spec.versions {
         if let Some(schema) = version
             .schema
@@ -124,9 +123,8 @@ fn finalize_crd(mut crd: CustomResourceDefinition) -> CustomResourceDefinition {
                 .and_then(|all| all.get_mut("status"));
             if let Some(status) = status {
                 status.default = Some(JSON(initial_status()));
-                if shares_status_with_users && let Some(fields) = &mut status.properties {
-                    fields
-                        .retain(|name, _| !metadata_status::USER_STATUS_FIELDS.contains(&&**name));
+                if let Some(fields) = &mut status.properties {
+                    fields.retain(|name, _| !unused_fields.contains(&&**name));
                 }
             }
         }

@@ -50,9 +50,9 @@ pub struct PodOverrides {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub annotations: BTreeMap<String, String>,
-    /// Whether the brokers of a group, and the name servers, may share a node. Preferred (the
-    /// default): only if there are not enough nodes. Required: never; a pod without a node of its
-    /// own waits. A change restarts the pods one by one.
+    /// Whether the pods of one broker group, of the name servers or of the console may share a
+    /// node. Preferred (the default): only if there are not enough nodes. Required: never; a pod
+    /// without a node of its own waits. A change restarts the pods one by one.
     #[serde(default)]
     pub anti_affinity: AntiAffinity,
     /// Replaces the default affinity, which antiAffinity describes.
@@ -66,9 +66,9 @@ pub struct PodOverrides {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub tolerations: Vec<Toleration>,
-    /// How the brokers of a group, and the name servers, are spread over zones. Preferred (the
-    /// default): as far as nodes have room. Required: evenly, and over at least two; a pod without
-    /// such a place waits. A change restarts the pods one by one.
+    /// How the pods of one broker group, of the name servers or of the console are spread over
+    /// zones. Preferred (the default): as far as nodes have room. Required: evenly, and over at
+    /// least two; a pod without such a place waits. A change restarts the pods one by one.
     #[serde(default)]
     pub zone_spread: ZoneSpread,
     /// Replaces the default constraint, which zoneSpread describes.

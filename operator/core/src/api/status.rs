@@ -117,7 +117,7 @@ pub struct RocketClusterStatus {
     /// opened yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<i32>,
-    /// A label selector for the broker pods, for the scale subresource.
+    /// For the scale subresource: a label selector for the first broker of each of these groups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
     /// The number of brokers that should run.

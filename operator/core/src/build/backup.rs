@@ -94,13 +94,6 @@ pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container
     args.extend(spec.backup.iter().map(|name| format!("--name={name}")));
     let secret = (spec.secret_ref.as_ref()).map(|secret| (&*secret.name, RESTORE_SECRET_VOLUME));
     let mut container = container(cluster, RESTORE, args, secret);
-    // It runs at each start of the pod, also when nothing is left to restore and the Secret is
-    // gone.
-    for source in container.env_from.iter_mut().flatten() {
-        if let Some(secret) = &mut source.secret_ref {
-            secret.optional = Some(true);
-        }
-    }
     let mounts = container.volume_mounts.get_or_insert_default();
     mounts.push(mount(RESTORE, RESTORED_DIR, Some(true)));
     Some(container)
@@ -227,10 +220,11 @@ fn container(
         value_from: None,
     });
     let files = secret.map(|(_, volume)| mount(volume, SECRET_DIR, Some(true)));
+    // Like the volume, it must not keep the pod from becoming ready.
     let variables = |name: &str| EnvFromSource {
         secret_ref: Some(SecretEnvSource {
             name: name.to_owned(),
-            optional: None,
+            optional: Some(true),
         }),
         ..EnvFromSource::default()
     };

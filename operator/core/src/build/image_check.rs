@@ -3,7 +3,8 @@
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{
-    Affinity, Container, EnvVar, Pod, PodSpec, PodTemplateSpec, Volume, VolumeMount,
+    Affinity, Container, EnvVar, Pod, PodSpec, PodTemplateSpec, SecretVolumeSource, Volume,
+    VolumeMount,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -44,7 +45,23 @@ pub(crate) fn start_check_pod(
         volume.persistent_volume_claim.is_none()
             && (wanted.pod.volumes.iter()).any(|own| own.name == volume.name)
     };
-    let volumes = Vec::from_iter(like.volumes.into_iter().flatten().filter(is_shared));
+    let mut volumes = Vec::from_iter(like.volumes.into_iter().flatten().filter(is_shared));
+    // A pod waits for the Secret of a volume, but not for one to pull images.
+    let mut pull_secrets = wanted.pod.image_pull_secrets.clone();
+    pull_secrets.retain(|secret| !good.pod.image_pull_secrets.contains(secret));
+    volumes.extend(
+        pull_secrets
+            .into_iter()
+            .enumerate()
+            .map(|(index, secret)| Volume {
+                name: format!("{IMAGE_CHECK}-{index}"),
+                secret: Some(SecretVolumeSource {
+                    secret_name: Some(secret.name),
+                    ..SecretVolumeSource::default()
+                }),
+                ..Volume::default()
+            }),
+    );
     let mounts = volumes.iter().map(|volume| VolumeMount {
         name: volume.name.clone(),
         mount_path: format!("/{IMAGE_CHECK}/{}", volume.name),

@@ -44,7 +44,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt as _;
 pub use listeners::listeners_of;
-pub use security::{enforces_auth, password_rotation_of, tls_of};
+pub use security::{enforces_auth, password_rotation_of, requires_client_certificates, tls_of};
 pub(crate) use stateful_set::retention;
 
 use crate::api::{BrokerStatusRole, ClusterMode, GROUP, VERSION};

@@ -19,6 +19,7 @@ const TLS_DIR: &str = "/etc/rocketmq-tls";
 const EXTRA_CA_DIRECTORY: &str = "/etc/rocketmq-extra-ca";
 const ENFORCING: &str = "-Dtls.server.mode=enforcing";
 const PERMISSIVE: &str = "-Dtls.server.mode=permissive";
+const VERIFY_CLIENTS: &str = "-Dtls.server.authClient=true";
 const VERIFY_PEERS: &str = "-Dtls.server.authPeers=true";
 
 /// With these variables, a broker refuses requests without a user or without the permission.
@@ -83,7 +84,7 @@ pub(super) fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
         ));
     }
     if tls.enforces() && cluster.security.requires_client_certificates {
-        arguments.push("-Dtls.server.authClient=true".to_owned());
+        arguments.push(VERIFY_CLIENTS.to_owned());
     }
     arguments
 }
@@ -248,6 +249,12 @@ pub fn enforces_auth(pod: &PodSpec) -> bool {
         .iter()
         .flat_map(|c| c.env.iter().flatten())
         .any(|variable| ENFORCE_AUTH_ENV.contains(&variable.name.as_str()))
+}
+
+/// Whether the server in this pod refuses TLS clients without a certificate.
+pub fn requires_client_certificates(pod: &PodSpec) -> bool {
+    let mut arguments = pod.containers.iter().flat_map(|c| c.args.iter().flatten());
+    arguments.any(|argument| argument == VERIFY_CLIENTS)
 }
 
 /// As whom the broker in this pod signs its requests.

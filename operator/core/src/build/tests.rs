@@ -542,7 +542,10 @@ fn a_sidecar_of_each_broker_makes_the_backups() {
             "--keep=7d"
         ])
     );
-    assert_eq!(backup["envFrom"], json!([{"secretRef": {"name": "s3"}}]));
+    assert_eq!(
+        backup["envFrom"],
+        json!([{"secretRef": {"name": "s3", "optional": true}}])
+    );
     let mount = json!([
         {"name": "data", "mountPath": "/data", "readOnly": true},
         {"name": "rocketmq-backup-s3", "mountPath": "/etc/s3", "readOnly": true}

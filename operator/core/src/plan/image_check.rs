@@ -71,13 +71,14 @@ pub(super) fn decide(
         &cluster.broker.tools_image,
     ];
     let needs_tools = cluster.broker.backup.is_some() || cluster.broker.restore.is_some();
-    let is_current = |record: &StatefulSetRecord| {
+    let name_servers = names::name_server(&cluster.name);
+    let is_current = |(name, record): (&String, &StatefulSetRecord)| {
         let applied = &record.applied;
         (applied.image().into_iter().chain([&*applied.tools_image]))
             .all(|own| wanted.contains(&own))
-            && (!needs_tools || record.pool.is_none() || applied.has_tools())
+            && (!needs_tools || *name == name_servers || applied.has_tools())
     };
-    if cluster.skip_image_check || observed.records.values().all(is_current) {
+    if cluster.skip_image_check || observed.records.iter().all(is_current) {
         return plan;
     }
     // One pod for the name servers, and one for each placement of brokers.

@@ -154,6 +154,13 @@ pub(super) fn advance(
             "group {group} takes over from a master that is open or has more messages"
         );
         refusals.extend(planner.second_master());
+        // A group stays in this stage only until the user removes its entry.
+        if next.stage == MigrationStage::Created && next.waits {
+            refusals.push(RejectedSpecChange {
+                reason: RefusalReason::TakeoverRefused,
+                message: format!("{}: {}", planner.name, next.message),
+            });
+        }
         if acts && next.waits {
             plan.waiting
                 .get_or_insert_with(|| format!("{}: {}", planner.name, next.message));

@@ -248,6 +248,8 @@ pub struct ObservedPod {
     pub listeners: Vec<ExternalListener>,
     /// Whether its broker refuses requests without a user.
     pub enforces_users: bool,
+    /// Whether its server refuses TLS clients without a certificate.
+    pub requires_client_certificates: bool,
     /// As whom its broker signs its requests.
     pub signs: Option<PasswordRotation>,
     /// The report of its process; `None` if it did not answer.
@@ -428,6 +430,9 @@ pub struct ListenerAddresses {
     pub brokers: BTreeMap<String, String>,
     /// The same for clients that speak gRPC.
     pub grpc: BTreeMap<String, String>,
+    /// Brokers whose Service is not as the spec asks yet. It still leads to them in the former way,
+    /// for example because Kubernetes has refused a change.
+    pub pending: BTreeSet<String>,
     /// `host:port` that leads gRPC clients to any ready broker, if there is one.
     pub grpc_bootstrap: Option<String>,
     /// `host:port;host:port` of the name servers.

@@ -38,10 +38,12 @@ pub enum RefusalReason {
     SecretNotUsable,
     /// A group keeps its volumes, because its master cannot hand over, or a claim is foreign.
     StorageClassChangeRefused,
-    /// An old master does not take a key.
+    /// An old master does not take a key, or the request is older than its group.
     TakeoverRefused,
     /// An old master takes messages beside the new one.
     TwoMasters,
+    /// The spec fences a broker that the cluster does not have.
+    UnknownBroker,
     VolumeCannotShrink,
     /// Kubernetes refuses a larger size.
     VolumeNotGrown,
@@ -67,6 +69,7 @@ impl RefusalReason {
             Self::StorageClassChangeRefused => "StorageClassChangeRefused",
             Self::TakeoverRefused => "TakeoverRefused",
             Self::TwoMasters => "TwoMasters",
+            Self::UnknownBroker => "UnknownBroker",
             Self::VolumeCannotShrink => "VolumeCannotShrink",
             Self::VolumeNotGrown => "VolumeNotGrown",
         }

@@ -169,11 +169,11 @@ impl BrokerGroupResizer<'_> {
         let wanted = self.cluster.broker.replicas_per_group;
         let Some(elected) = &seen.elected else {
             if live != wanted {
+                let name = &seen.name;
                 wait(
                     staged,
                     format!(
-                        "{} changes its size when it has a leader; its first election needs all {live} members",
-                        seen.name
+                        "{name} changes its size when it has a leader; if it never had one, all {live} members must run"
                     ),
                 );
             }

@@ -61,6 +61,31 @@ impl ObservedClaim {
             && !self.owners().any(|owner| is_cluster(owner, cluster))
     }
 
+    /// The owners with which it follows the policy of the desired StatefulSet `set`. A claim that
+    /// `is_scaled_in` has to go before its cluster.
+    fn desired_owners(
+        &self,
+        cluster: &ValidatedClusterSpec,
+        observed: &ObservedCluster,
+        set: &StatefulSet,
+        is_scaled_in: bool,
+    ) -> Vec<OwnerReference> {
+        let live = observed.stateful_set(&set.name_any());
+        let is_live = |owner: &OwnerReference| live.is_some_and(|live| is_same(owner, live));
+        let stays = |owner: &&OwnerReference| {
+            !is_cluster(owner, cluster) && (deletes_claims(set) || !is_live(owner))
+        };
+        let may_adopt = self.owners().any(is_live) || !self.follows_owner(cluster);
+        // Kubernetes changes no owners of a claim that has another controller.
+        let second_owner = (set.owner_references().first())
+            .filter(|_| deletes_claims(set) && !is_scaled_in && may_adopt)
+            .map(|owner| OwnerReference {
+                controller: None,
+                ..owner.clone()
+            });
+        (self.owners().filter(stays).cloned().chain(second_owner)).collect()
+    }
+
     /// Its record, unless it is about to go with a former cluster.
     pub(super) fn kept_record(&self) -> Option<ClaimRecord> {
         let is_kept =
@@ -143,8 +168,8 @@ pub(super) fn is_released(
             // Kubernetes has seen the policy, and has given the claims their owner.
             && (!deletes || target_revision(Some(set)).is_some())
             && observed.claims_of(&name).all(|(_, claim)| {
-                let is_in_the_way = |owner| is_cluster(owner, cluster) || !deletes && is_same(owner, set);
-                claim.is_released() && !claim.owners().any(is_in_the_way)
+                let overrides_policy = |owner| is_cluster(owner, cluster) || !deletes && is_same(owner, set);
+                claim.is_released() && !claim.owners().any(overrides_policy)
             })
     })
 }
@@ -174,18 +199,6 @@ pub(super) fn apply(
         }
         let close_reason = group.and_then(|group| cluster.broker.closed.get(&group));
         let is_released = is_removed || close_reason == Some(&BrokerGroupCloseReason::New);
-        let live = observed.stateful_set(&name);
-        let former_owner = live.filter(|_| !deletes_claims(set));
-        let stays = |owner: &&OwnerReference| {
-            !is_cluster(owner, cluster) && !former_owner.is_some_and(|set| is_same(owner, set))
-        };
-        // Kubernetes changes no owners of a claim that has another controller.
-        let second_owner = (set.owner_references().first())
-            .filter(|_| deletes_claims(set) && !is_removed)
-            .map(|owner| OwnerReference {
-                controller: None,
-                ..owner.clone()
-            });
         let replicas = objects.records.get(&name).map_or(0, |own| own.replicas);
         let record =
             (group.filter(|group| !is_released && has_run(observed, &name, *group))).map(|group| {
@@ -196,16 +209,13 @@ pub(super) fn apply(
                 }
             });
         for (pod, claim) in observed.claims_of(&name) {
-            let mut owners = Vec::from_iter(claim.owners().filter(stays).cloned());
             let goes_with_pod = storage.when_scaled == VolumeRetentionPolicy::Delete
                 && names::ordinal_of(pod) >= Some(replicas)
                 && (observed.pod(pod).is_some() || claim.is_owned_by("Pod"));
-            let is_live = |owner| live.is_some_and(|set| is_same(owner, set));
-            let may_adopt = claim.owners().any(is_live) || !claim.follows_owner(cluster);
-            owners.extend((second_owner.clone()).filter(|_| may_adopt && !goes_with_pod));
-            let has_owners = owners.len() == claim.owners().count()
+            let owners = claim.desired_owners(cluster, observed, set, is_removed || goes_with_pod);
+            let keeps_owners = owners.len() == claim.owners().count()
                 && claim.owners().all(|owner| owners.contains(owner));
-            if !has_owners
+            if !keeps_owners
                 || claim.is_released() != is_released
                 || ClaimRecord::read(&claim.metadata) != record
             {

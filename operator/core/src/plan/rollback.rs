@@ -25,6 +25,7 @@ use crate::record::{
     AppliedPodSettings, ComponentRolloutRecord, RevertiblePool, RevertibleSettings, Rollback,
     RolloutRecord,
 };
+use crate::upgrade_queue::PendingUpgrade;
 use crate::validate::{PoolPodSettings, ValidatedClusterSpec};
 use crate::{keys, names};
 
@@ -193,6 +194,14 @@ impl RevertibleSettings {
             } == *new
     }
 
+    fn differs_only_in_images(&self, new: &Self) -> bool {
+        self.is_same_as(&Self {
+            image: self.image.clone(),
+            tools_image: self.tools_image.clone(),
+            ..new.clone()
+        })
+    }
+
     /// These settings as the pods of a pool have them.
     fn in_pool(&self, pool: &PoolPodSettings) -> Self {
         Self {
@@ -249,11 +258,15 @@ struct PodFailure<'a> {
 /// Follows a change of the pods through one plan.
 pub(super) struct RolloutGuard {
     record: RolloutRecord,
-    /// What a rollback is valid for: this object, generation and version of the operator. Local
-    /// clusters have no generation, so the spec's fingerprints count, too.
+    /// What a rollback is valid for: this object and generation. Local clusters have no
+    /// generation, so the spec's fingerprints count, too.
     scope: String,
+    /// See [`Rollback::images`].
+    images: String,
     /// The settings of the spec, in the order of [`COMPONENTS`].
     wanted: [RevertibleSettings; 2],
+    /// Its fingerprints, in the same order.
+    specs: [String; 2],
     /// The fingerprint with which a send check is recorded.
     brokers_spec: String,
     /// The pods that end well when the cause of the rollback is gone.
@@ -266,15 +279,18 @@ impl RolloutGuard {
         let name_servers = observed.records.get(&names::name_server(&cluster.name));
         let mut record = name_servers.map(|r| r.rollout.clone()).unwrap_or_default();
         let wanted = COMPONENTS.map(|component| RevertibleSettings::of(cluster, component));
-        let scope = (
-            &cluster.uid,
-            cluster.generation,
-            &cluster.operator_version,
-            &cluster.asked,
-        );
+        let specs = [&cluster.asked.name_server, &cluster.asked.broker].map(String::clone);
+        let images = config_hash(format!("{} {}", wanted[0].image, wanted[1].image).as_bytes());
+        let scope = (&cluster.uid, cluster.generation, &cluster.asked);
         let scope = config_hash(format!("{scope:?}").as_bytes());
-        for (own, component) in record.components.iter_mut().zip(COMPONENTS) {
-            let has_ended = own.rollback.take_if(|old| old.scope != scope).is_some();
+        for ((own, component), wanted) in record.components.iter_mut().zip(COMPONENTS).zip(&wanted)
+        {
+            // The images of another operator are an update, which may have to wait.
+            let may_update = observed.takes_update
+                || (own.last_good.as_ref()).is_some_and(|good| good.is_same_as(wanted));
+            let ends =
+                |old: &mut Rollback| old.scope != scope || old.images != images && may_update;
+            let has_ended = own.rollback.take_if(ends).is_some();
             let mut pods = observed.pods.iter().filter(|pod| is_of(component, pod));
             if has_ended && pods.any(crashes) {
                 // The new settings may be the repair, and this pod has not tried them yet.
@@ -294,21 +310,43 @@ impl RolloutGuard {
                 own.rollback = None;
             }
         }
-        for (own, component) in record.components.iter().zip(COMPONENTS) {
-            if let (Some(rollback), Some(good)) = (&own.rollback, &own.last_good) {
-                good.clone().restore(cluster, component);
-                cluster.rollout.failed_pods.extend(rollback.uid.clone());
-                cluster.rollout.is_rolled_back = true;
+        for (index, own) in record.components.iter().enumerate() {
+            let (Some(good), findings) = (&own.last_good, &mut cluster.rollout) else {
+                continue;
+            };
+            if let Some(rollback) = &own.rollback {
+                findings.failed_pods.extend(rollback.uid.clone());
+                findings.is_rolled_back = true;
+                findings.has_bad_settings |= !good.differs_only_in_images(&wanted[index]);
+                good.clone().restore(cluster, COMPONENTS[index]);
+            } else if own.last_good_spec == specs[index] {
+                findings
+                    .images_of_same_spec
+                    .extend(good.tools_image.iter().chain([&good.image]).cloned());
             }
         }
         cluster.rollout.send_failures = send_check::failures(cluster, observed, &record);
         Self {
             record,
             scope,
+            images,
             wanted,
+            specs,
             brokers_spec: cluster.asked.broker.clone(),
             start_checks,
         }
+    }
+
+    /// The update that would end a rollback, if this operator has other images than those that failed.
+    pub(super) fn pending_update(&self, cluster: &ValidatedClusterSpec) -> Option<PendingUpgrade> {
+        let mut rollbacks = self.record.components.iter().flat_map(|own| &own.rollback);
+        rollbacks
+            .any(|old| old.images != self.images)
+            .then(|| PendingUpgrade {
+                from: None,
+                to: cluster.operator_version.clone(),
+                waits: None,
+            })
     }
 
     /// Whether all pods of a component were healthy with this image.
@@ -337,7 +375,7 @@ impl RolloutGuard {
         };
         let mut earlier: Option<Rollback> = None;
         let components = self.record.components.iter_mut().zip(COMPONENTS);
-        for ((own, component), wanted) in components.zip(&self.wanted) {
+        for (((own, component), wanted), spec) in components.zip(&self.wanted).zip(&self.specs) {
             let state = ComponentState {
                 cluster,
                 observed,
@@ -365,7 +403,7 @@ impl RolloutGuard {
                     own.rollback.clone_from(&earlier);
                 }
                 if own.rollback.is_none() {
-                    refusals.extend(own.review(&state, current, &self.scope));
+                    refusals.extend(own.review(&state, current, spec, [&self.scope, &self.images]));
                 }
             } else {
                 own.suspect = None;
@@ -448,7 +486,8 @@ impl ComponentRolloutRecord {
         &mut self,
         state: &ComponentState<'_>,
         current: RevertibleSettings,
-        scope: &str,
+        spec: &str,
+        [scope, images]: [&str; 2],
     ) -> Option<RejectedSpecChange> {
         let suspect = self.suspect.take();
         if state.is_settled() {
@@ -456,6 +495,7 @@ impl ComponentRolloutRecord {
             let fits = text.is_some_and(|text| text.len() <= MAX_SETTINGS_BYTES);
             *self = Self {
                 last_good: fits.then_some(current),
+                last_good_spec: spec.to_owned(),
                 ..Self::default()
             };
             return None;
@@ -502,12 +542,15 @@ impl ComponentRolloutRecord {
                 ),
             });
         }
+        let lacks_pull_secret =
+            is_pull && good.pod.image_pull_secrets != current.pod.image_pull_secrets;
         self.suspect = None;
         self.rollback = Some(Rollback {
             scope: scope.to_owned(),
+            images: images.to_owned(),
             uid: failure.pod.map(|pod| pod.uid.clone()),
             why: failure.why,
-            has_external_cause: failure.has_external_cause,
+            has_external_cause: failure.has_external_cause || lacks_pull_secret,
         });
         None
     }
@@ -580,15 +623,22 @@ impl<'a> ComponentState<'a> {
             .any(|outdated| outdated.pod == pod)
     }
 
-    /// The whole cluster works, and all pods of the component have the current settings.
+    /// The whole cluster works, and all pods of the component have the current settings. An ignored
+    /// pod that was not ready before proves nothing about them, if there are others.
     fn is_settled(&self) -> bool {
+        let counts = |wanted: &DesiredPod| {
+            (self.observed.pod(&wanted.pod)).is_none_or(|pod| pod.ready || !pod.ignored)
+        };
+        let is_current = || {
+            let mut pods = self.pods();
+            if pods.iter().any(counts) {
+                pods.retain(counts);
+            }
+            !pods.iter().any(|wanted| self.is_outdated(&wanted.pod))
+        };
         self.roll.waiting.is_empty()
             && self.cluster.rollout.send_failures.is_empty()
-            && (self.roll.outdated.is_empty()
-                || !self
-                    .pods()
-                    .iter()
-                    .any(|wanted| self.is_outdated(&wanted.pod)))
+            && (self.roll.outdated.is_empty() || is_current())
     }
 
     /// The pod, unless it is known to have older settings.

@@ -86,6 +86,12 @@ impl ClassifiedPod<'_> {
         }
     }
 
+    /// Whether it restarts after all others. Its successor is not ignored, and would hold them back.
+    fn restarts_last(&self) -> bool {
+        self.pod
+            .is_some_and(|pod| pod.ignored && !pod.ready && pod.restart.is_none())
+    }
+
     /// A step that has begun. Nothing restarts until it is done.
     fn unfinished_step(&self) -> Option<String> {
         match self.state {
@@ -299,7 +305,7 @@ pub(super) fn plan_rolling_restart(
 ) -> RollingRestartPlan {
     let gate = SafetyGate::new(cluster, observed);
     let (order, groups) = restart_order(cluster, observed);
-    let pods = Vec::from_iter(order.into_iter().map(|wanted| {
+    let mut pods = Vec::from_iter(order.into_iter().map(|wanted| {
         let (pod, group) = (observed.pod(&wanted.pod), group_of(&groups, &wanted));
         let is_ignored = pod.is_some_and(|pod| pod.ignored);
         let role = configured_role(cluster, wanted.group, wanted.ordinal);
@@ -322,6 +328,21 @@ pub(super) fn plan_rolling_restart(
         }),
         _ => None,
     }));
+    // A group without a spare member may need the restart of its ignored one first.
+    let comes_first = |own: &ClassifiedPod<'_>| match &own.state {
+        PodRestartState::Due(_) => !own.restarts_last(),
+        PodRestartState::Blocked(_, blocker) => {
+            !own.restarts_last() && blocker.risk != StepRisk::Quorum
+        }
+        _ => false,
+    };
+    if pods.iter().any(comes_first) {
+        for own in &mut pods {
+            if own.restarts_last() && matches!(own.state, PodRestartState::Due(_)) {
+                own.state = PodRestartState::UpToDate;
+            }
+        }
+    }
     let forced = pods.iter().find_map(|own| match &own.state {
         PodRestartState::Forced(restart) => Some(restart),
         _ => None,

@@ -41,6 +41,8 @@ pub const QUIET_MS: i64 = 60_000;
 pub struct BrokerMetadataInventory {
     pub topics: BTreeMap<String, TopicSummary>,
     pub consumer_groups: BTreeSet<String>,
+    /// Whether each user has a password. They are read only for [`RequiredScalingReports::users`].
+    pub users: BTreeMap<String, bool>,
 }
 
 /// A topic on one broker.
@@ -120,6 +122,8 @@ impl ScaleInBlockingBacklog {
 pub struct RequiredScalingReports {
     /// Every master's [`BrokerMetadataInventory`], and the order topics of the name servers.
     pub inventory: bool,
+    /// The inventories have the users, too.
+    pub users: bool,
     /// [`UnreadMessages`] of the master of this group.
     pub unread: Option<i32>,
 }
@@ -143,11 +147,14 @@ pub fn required_reports(
             || !cluster.broker.rebalance_topics.is_empty()
             || !cluster.broker.fenced.is_empty()
             || observed.rolls && parallel_restart::max_unavailable_groups(cluster) > 1,
+        users: (cluster.broker.desired_groups.iter())
+            .any(|group| recorded_close_reason(cluster, observed, *group).is_some()),
         unread: leaving,
     }
 }
 
-/// Topics and consumer groups that a broker gets as another one has them.
+/// Topics and consumer groups that a broker gets as another one has them. The users that it lacks
+/// come along.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlannedMetadataCopy {
     /// The pods of the two masters.
@@ -255,11 +262,11 @@ pub(super) fn scale(
             Some(BrokerGroupCloseReason::New)
         } else {
             // With its record, or in a cluster that is applied again, it goes on as it was. But one
-            // that starts only to be drained takes no messages, and has not passed the checks of one
+            // without a record that starts only to be drained takes no messages, and has not passed the checks of one
             // that is leaving.
-            let is_known =
-                running.is_empty() || observed.group_record(&cluster.name, group).is_some();
-            let joins = !wanted.contains(&group) || !is_known || recorded.is_some();
+            let is_known = observed.group_record(&cluster.name, group).is_some()
+                || running.is_empty() && wanted.contains(&group);
+            let joins = !is_known || recorded.is_some();
             joins.then_some(BrokerGroupCloseReason::Joining)
         }
     };
@@ -453,7 +460,9 @@ impl ScalingPlanner<'_> {
                     .cloned()
                     .collect(),
             };
-            if !copy.topics.is_empty() || !copy.consumer_groups.is_empty() {
+            let lacks_users = (other.users.iter())
+                .any(|(name, has_password)| *has_password && !own.users.contains_key(name));
+            if lacks_users || !copy.topics.is_empty() || !copy.consumer_groups.is_empty() {
                 copies.push(copy);
             }
         }

@@ -61,7 +61,16 @@ pub(super) fn build_effective(
             continue;
         }
         let pending = Some(fingerprint(cluster, new));
-        if !new.has_same_spec(old) && live.pending_update != pending {
+        // After a rollback, the pods of a reverted spec would restart only for the new images.
+        let is_reverted = || {
+            let images = &cluster.rollout.images_of_same_spec;
+            old.image().is_some_and(|image| images.contains(image))
+                && new.has_tools() == old.has_tools()
+                && (!old.has_tools() || images.contains(&old.tools_image))
+                && new.config_hashes == hashes
+                && new.clone().with_images_of(old).template == old.template
+        };
+        if !new.has_same_spec(old) && live.pending_update != pending && !is_reverted() {
             continue;
         }
         set.spec.get_or_insert_default().template = old.template.clone();

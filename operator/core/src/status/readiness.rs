@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use super::availability::NO_WRITABLE_BROKER;
 use super::{
     ConditionUpdate, HIBERNATED, LONG_WAIT_SECONDS, PAUSED, READY, ROLLING, STALLED,
-    elapsed_seconds, find, list, may_be_delivered, plural, reconciling, scale_in,
+    elapsed_seconds, find, is_in_grace_period, list, plural, reconciling, scale_in,
 };
 use crate::api::{ClusterWaitStatus, MigrationStep, RocketClusterStatus};
 use crate::build::{ClusterComponent, PERMISSION, allows_writes};
@@ -92,7 +92,7 @@ impl ReadinessInput<'_> {
         // A member of a dledger group may come back.
         let refused = self.refusals().find(|refusal| {
             refusal.reason != RefusalReason::QuorumAtRisk
-                && !may_be_delivered(refusal.reason.as_str(), self.previous, self.now)
+                && !is_in_grace_period(refusal.reason.as_str(), self.previous, self.now)
         });
         if let Some(refused) = refused {
             return Some(stalled(refused.reason.as_str(), &refused.message));

@@ -86,10 +86,16 @@ const REMEDIES: &[(&str, &str)] = &[
     ),
 ];
 
+/// Fields that a pool can replace.
+const OF_POOLS: [&str; 3] = ["spec.broker.resources", "tolerations", "nodeSelector"];
+
 /// Adds the remedy to a sentence with a reason of Kubernetes, if there is a known one.
 pub(super) fn with_remedy(sentence: String) -> String {
     let known = REMEDIES.iter().find(|(text, _)| sentence.contains(text));
     match known {
+        Some((_, remedy)) if OF_POOLS.iter().any(|field| remedy.contains(field)) => {
+            format!("{sentence}. Remedy: {remedy}; a pool may have its own in spec.broker.pools")
+        }
         Some((_, remedy)) => format!("{sentence}. Remedy: {remedy}"),
         None => sentence,
     }
@@ -147,6 +153,7 @@ mod tests {
                 "out-of-service",
             ),
             ("ImagePullBackOff: no such image", "check spec.image"),
+            ("OOMKilled", "spec.broker.pools"),
         ] {
             let completed = with_remedy(message.to_owned());
             let (_, after) = completed.split_once(". Remedy: ").unwrap();

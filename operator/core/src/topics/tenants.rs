@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kube::ResourceExt as _;
 use protocol::body::PolicyEntryInfo;
 use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
 use protocol::quota::Quota;
@@ -19,7 +20,8 @@ use super::{
     BrokerGroupMetadata, DesiredMetadata, MetadataProblem, MetadataReconcileBlocker,
     MetadataResourceKind, TOOLS_GROUP, accounts, owners,
 };
-use crate::api::{RocketCluster, TenantSpec};
+use crate::api::{RocketCluster, TenantSpec, VolumeRetentionPolicy};
+use crate::status::INVALID_SPEC;
 use crate::text::list;
 use crate::validate::tenants::conflicts;
 
@@ -50,6 +52,23 @@ pub fn no_grant(namespace: &str, cluster: &str) -> MetadataReconcileBlocker {
     }
 }
 
+/// Why nothing is changed while entries of `spec.tenants` conflict. Otherwise a mistake in one would
+/// count as its removal, and revoke the users of its tenant.
+pub fn blocker(cluster: &RocketCluster) -> Option<MetadataReconcileBlocker> {
+    (!conflicts(cluster).is_empty()).then(|| MetadataReconcileBlocker {
+        reason: INVALID_SPEC,
+        message: format!(
+            "the RocketCluster {} has an invalid entry in spec.tenants: its status names it",
+            cluster.name_any()
+        ),
+    })
+}
+
+/// Whether the namespace of an object may refer to the cluster.
+pub fn has_grant(cluster: &RocketCluster, object: &DesiredMetadata) -> bool {
+    !object.is_tenant || (cluster.spec.tenants.iter()).any(|own| own.namespace == object.namespace)
+}
+
 /// The valid tenants of a cluster, by namespace.
 pub struct Tenants<'a>(BTreeMap<&'a str, &'a TenantSpec>);
 
@@ -59,11 +78,6 @@ impl<'a> Tenants<'a> {
         let all = cluster.spec.tenants.iter().enumerate();
         let valid = all.filter(|(index, _)| !conflicts.contains_key(index));
         Self(valid.map(|(_, t)| (t.namespace.as_str(), t)).collect())
-    }
-
-    /// Whether the namespace of an object may refer to the cluster.
-    pub fn has_grant(&self, object: &DesiredMetadata) -> bool {
-        !object.is_tenant || self.0.contains_key(&*object.namespace)
     }
 
     /// The tenant of this namespace, if the name is its own.
@@ -159,9 +173,10 @@ impl<'a> Tenants<'a> {
             let quota = &self.0[&*owner.namespace].quota;
             let had = claims.get(&owner.name).map(|claim| claim.queues);
             let (most, queues) = match kind {
+                // Only `count_queues` lowers a claim.
                 MetadataResourceKind::Topic => (
                     quota.topics,
-                    owner.patch.queues().or(had).unwrap_or(NEW_TOPIC_QUEUES),
+                    owner.patch.queues().max(had).unwrap_or(NEW_TOPIC_QUEUES),
                 ),
                 MetadataResourceKind::ConsumerGroup => (quota.consumer_groups, 0),
                 MetadataResourceKind::User => (quota.users, 0),
@@ -184,6 +199,49 @@ impl<'a> Tenants<'a> {
             exceeded.insert(owner.name.clone(), message);
         }
         exceeded
+    }
+}
+
+/// Lets the claims of these topics count the queues that the brokers have, or are about to get.
+pub fn count_queues(
+    claims: &mut TenantClaims,
+    topics: &[DesiredMetadata],
+    brokers: &[BrokerGroupMetadata],
+) {
+    let all_answer = brokers.iter().all(|broker| broker.table.is_ok());
+    for (name, owner) in owners(topics) {
+        let Some(claim) = claims.get_mut(name) else {
+            continue;
+        };
+        let rows = brokers
+            .iter()
+            .filter_map(|broker| broker.row(name)?.as_topic());
+        let Some(existing) = rows.map(|topic| topic.write_queue_nums).max() else {
+            continue;
+        };
+        let least = if all_answer {
+            owner.patch.queues()
+        } else {
+            Some(claim.queues)
+        };
+        claim.queues = existing.max(least.unwrap_or(0));
+    }
+}
+
+/// Ends the notes of names whose objects now say `Retain`, for a cluster whose brokers are not
+/// asked. The object of a tenant counts only for a name that it has claimed.
+pub fn cancel_deletions(
+    objects: &[DesiredMetadata],
+    claims: &TenantClaims,
+    notes: &mut BTreeSet<String>,
+) {
+    for (name, owner) in owners(objects) {
+        let has_claim = claims
+            .get(name)
+            .is_some_and(|claim| claim.namespace == owner.namespace);
+        if owner.when_deleted == VolumeRetentionPolicy::Retain && (!owner.is_tenant || has_claim) {
+            notes.remove(name);
+        }
     }
 }
 

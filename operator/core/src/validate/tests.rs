@@ -493,8 +493,7 @@ fn what_is_asked_of_pods_and_windows_must_exist() {
     let right = spec("2m-2s-async", "demo-broker-1-1", "America/New_York");
     assert_eq!(problems(&right), "");
     for pod in [
-        "demo-broker-1-1",
-        "demo-broker-2-0",
+        "other-broker-0-0",
         "broker-0",
         "demo-broker-0",
         "demo-namesrv-0",

@@ -127,11 +127,19 @@ async fn reconcile_backup(
         return expire(context, backup, &status).await;
     }
     let namespace = backup.namespace().unwrap_or_default();
-    let clusters: Api<RocketCluster> = Api::namespaced(context.client.clone(), &namespace);
+    let clusters: Api<DeserializeGuard<RocketCluster>> =
+        Api::namespaced(context.client.clone(), &namespace);
     let name = &backup.spec.cluster_ref.name;
     let cluster = clusters.get_opt(name).await;
     let cluster = cluster.during(|| format!("read the RocketCluster {name}"))?;
-    let targets = match backups::targets(backup, cluster.as_ref()) {
+    #[expect(clippy::result_large_err)] // the closure only takes the field
+    let targets = match cluster.map(|cluster| cluster.0) {
+        Some(Err(_)) => Err(format!(
+            "this operator cannot read the RocketCluster {name}"
+        )),
+        cluster => backups::targets(backup, cluster.and_then(Result::ok).as_ref()),
+    };
+    let targets = match targets {
         Ok(targets) => targets,
         Err(why) => {
             write_status(

@@ -81,6 +81,12 @@ async fn a_backup_is_complete_when_each_master_has_saved_its_store_and_goes_when
     fake.edit("rocketclusters", "demo", |cluster| {
         cluster["status"] = json!({"brokerGroups": [row(0), row(1)]});
     });
+    fake.edit("rocketclusters", "demo", |o| o["spec"]["newer"] = json!(1));
+    let status = step().await.to_string();
+    assert!(status.contains("cannot read the RocketCluster"), "{status}");
+    fake.edit("rocketclusters", "demo", |o| {
+        o["spec"]["newer"] = Value::Null
+    });
     for group in 0..2 {
         fake.insert("pods", json!({"apiVersion": "v1", "kind": "Pod",
             "metadata": {"name": format!("demo-broker-{group}-0"), "namespace": "shop"}, "status": {"podIP": format!("10.0.0.{group}")}}));

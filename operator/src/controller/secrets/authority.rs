@@ -49,6 +49,18 @@ impl SecretReconciler<'_> {
         let issue = |ca: &SecretData| {
             security::issue_certificate(self.validated, ca, seconds).map_err(failed)
         };
+        // With the old CA's key and the certificate both lost, the renewal cannot wait.
+        if !authority::can_sign(&ca)
+            && !self.validated.paused
+            && read(&self.api, name).await?.is_none()
+        {
+            let step = CaRenewalStep::SignWithNew;
+            ca = step
+                .apply(cluster, &ca, self.ca_renewal(), seconds)
+                .map_err(failed)?;
+            self.change(&of_ca, &ca).await?;
+            self.report(step).await;
+        }
         let Some(found) = self.ensure(name, TLS, || issue(&ca)).await? else {
             return Ok(None);
         };

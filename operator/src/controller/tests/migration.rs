@@ -108,6 +108,7 @@ async fn a_new_cluster_does_not_take_over_because_its_file_says_so() {
         row.contains("InSync") && row.contains("remove broker-a there and add it again"),
         "{row}"
     );
+    assert_eq!(condition(&fake, "demo", "Stalled").1, "TakeoverRefused");
 
     fake.user_applies("demo", spec(&NAMES[1..]));
     rounds(&fake, 1).await;

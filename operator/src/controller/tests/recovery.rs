@@ -50,6 +50,39 @@ async fn a_node_port_that_is_taken_holds_nothing_else_back() {
 }
 
 #[tokio::test]
+async fn a_change_of_a_listener_that_is_refused_keeps_its_routes() {
+    let mut spec = multi_master();
+    spec["listeners"] = json!([{"name": "external", "type": "NodePort", "firstPort": 30000, "host": "mq.example.org"}]);
+    let (fake, context) = running(spec.clone()).await;
+    let before = fake.state().announced.clone();
+    assert!(before.values().any(|table| !table.is_empty()));
+    fake.state().taken_ports.extend(31_000..31_100);
+    spec["listeners"][0]["firstPort"] = json!(31_000);
+    fake.user_applies("demo", spec);
+    nodes::reconcile_times(&fake, &context, 3).await;
+    assert_eq!(condition(&fake, "demo", "Degraded").1, "ObjectRefused");
+    assert_eq!(fake.state().announced, before);
+}
+
+#[tokio::test]
+async fn a_listener_opens_after_client_certificates_are_required_and_closes_at_once() {
+    for (from, to) in [("ClusterIP", "NodePort"), ("NodePort", "ClusterIP")] {
+        let spec = |kind: &str, tls: Value| {
+            let listener = json!({"name": "external", "type": kind, "firstPort": 30000, "host": "mq.example.org"});
+            json!({"mode": "single-master", "security": {"tls": tls}, "listeners": [listener]})
+        };
+        let (fake, context) = running(spec(from, json!({}))).await;
+        let kind =
+            || fake.get("services", "demo-broker-0-0-external").unwrap()["spec"]["type"].take();
+        fake.user_applies("demo", spec(to, json!({"requireClientCertificates": true})));
+        reconcile_once(&fake, &context, "demo").await.unwrap();
+        assert_eq!(kind(), "ClusterIP");
+        converge(&fake, &context, "demo").await;
+        assert_eq!(kind(), to);
+    }
+}
+
+#[tokio::test]
 async fn a_grpc_service_whose_name_and_port_are_taken_holds_nothing_else_back() {
     let fake = FakeKube::default();
     let metadata = json!({"name": "demo-grpc", "namespace": "shop"});

@@ -161,6 +161,38 @@ async fn brokers_get_a_new_password_one_pod_at_a_time() {
     }
 }
 
+#[tokio::test]
+async fn a_deleted_secret_of_the_brokers_returns_with_its_password() {
+    let (first, second) = ("demo-rocketmq-internal", "demo-rocketmq-internal-2");
+    let mut spec = secure(&Value::Null);
+    let (fake, context) = running(spec.clone()).await;
+    spec["security"]["brokersPasswordRenewal"] = json!({"generation": 2});
+    fake.user_applies("demo", spec.clone());
+    reconcile_once(&fake, &context, "demo").await.unwrap();
+    let passwords = || [first, second].map(|name| secret(&fake, name).remove(PASSWORD));
+    let before = passwords();
+    fake.remove("secrets", first);
+    fake.remove("secrets", second);
+    for is_paused in [true, false] {
+        spec["paused"] = json!(is_paused);
+        fake.user_applies("demo", spec.clone());
+        reconcile_once(&fake, &context, "demo").await.unwrap();
+    }
+    assert_eq!(passwords(), before);
+}
+
+#[tokio::test]
+async fn the_certificate_returns_although_the_ca_was_lost_before() {
+    let (fake, context) = running(secure(&json!({}))).await;
+    fake.remove("secrets", "demo-rocketmq-ca");
+    converge(&fake, &context, "demo").await;
+    let running = secret(&fake, OWN_TLS);
+    fake.remove("secrets", OWN_TLS);
+    converge(&fake, &context, "demo").await;
+    let new = secret(&fake, OWN_TLS);
+    assert!(accepts(&running, &new) && accepts(&new, &running));
+}
+
 fn enforcing(secret: Option<&str>) -> Value {
     let secret = secret.map(|name| json!({"name": name}));
     secure(&json!({"requireClientCertificates": true, "secretRef": secret}))

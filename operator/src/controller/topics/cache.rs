@@ -36,6 +36,8 @@ struct MetadataSet {
     /// Names in RocketMQ whose objects have come, changed or gone.
     changed: BTreeSet<String>,
     checkpoint: Option<MetadataCheckpoint>,
+    /// The checkpoint does not count, also if a pass that is running stores it later.
+    needs_full_pass: bool,
 }
 
 #[derive(Default)]
@@ -156,11 +158,20 @@ impl MetadataObjectCache {
         let Some(set) = index.sets.get_mut(key) else {
             return Default::default();
         };
-        let taken = (std::mem::take(&mut set.changed), set.checkpoint.take());
+        let needs_full_pass = std::mem::take(&mut set.needs_full_pass);
+        let checkpoint = set.checkpoint.take().filter(|_| !needs_full_pass);
+        let taken = (std::mem::take(&mut set.changed), checkpoint);
         if set.objects.is_empty() {
             index.sets.remove(key);
         }
         taken
+    }
+
+    /// Lets the next pass look at all objects.
+    pub(super) fn request_full_pass(&self, key: &MetadataSetKey) {
+        if let Some(set) = self.lock().sets.get_mut(key) {
+            set.needs_full_pass = true;
+        }
     }
 
     pub(super) fn set_checkpoint(&self, key: &MetadataSetKey, checkpoint: MetadataCheckpoint) {

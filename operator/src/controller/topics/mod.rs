@@ -19,8 +19,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt, Stream, StreamExt, future, stream};
-use kube::api::ListParams;
-use kube::core::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::{ListParams, ObjectMeta};
+use kube::core::{NamespaceResourceScope, PartialObjectMeta};
 use kube::runtime::controller::{Action, Config};
 use kube::runtime::events::EventType;
 use kube::runtime::reflector::ObjectRef;
@@ -30,13 +31,16 @@ use operator_core::api::{
     MetadataResourceStatus, RocketCluster, RocketClusterStatus, RocketConsumerGroup, RocketTopic,
     RocketUser,
 };
+use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY};
 use operator_core::status::{HIBERNATED, PAUSED};
 use operator_core::topics::{
-    self, DesiredMetadata, MetadataCustomResource, MetadataReconcileBlocker, tenants,
+    self, CLUSTER_NOT_READABLE, DesiredMetadata, MetadataCustomResource, MetadataReconcileBlocker,
+    tenants,
 };
 use operator_executor::metadata::MetadataAdmin;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -96,6 +100,7 @@ pub async fn run(
             watch::<RocketTopic>(&shared.context, scope).boxed(),
             watch::<RocketConsumerGroup>(&shared.context, scope).boxed(),
             watch::<RocketUser>(&shared.context, scope).boxed(),
+            watch_records(&shared.context, scope).boxed(),
         ];
         let changes = route(stream::select_all(watches), senders.clone(), inbox);
         controller(
@@ -200,6 +205,46 @@ fn watch<K: KubeMetadataResource>(
         })
 }
 
+/// Yields the clusters whose record somebody has deleted. Only a pass over all objects makes it
+/// again, and it must come before a broker loses its topics.
+fn watch_records(
+    context: &Arc<ReconcileContext>,
+    namespace: Option<&str>,
+) -> impl Stream<Item = MetadataSetKey> + Send + use<> {
+    let maps = api::<PartialObjectMeta<ConfigMap>>(context, namespace);
+    let records =
+        watcher::Config::default().labels(&format!("{LABEL_CLUSTER},!{LABEL_MANAGED_BY}"));
+    let context = context.clone();
+    watcher(maps, records)
+        .default_backoff()
+        .filter_map(move |event| {
+            future::ready(match event {
+                Ok(watcher::Event::Delete(map)) => record_deleted(&context, &map.metadata),
+                Ok(_) => None,
+                Err(error) => {
+                    tracing::warn!(%error, "watch");
+                    None
+                }
+            })
+        })
+}
+
+fn record_deleted(context: &ReconcileContext, map: &ObjectMeta) -> Option<MetadataSetKey> {
+    let (namespace, cluster) = (
+        map.namespace.as_ref()?,
+        map.labels.as_ref()?.get(LABEL_CLUSTER)?,
+    );
+    let keys = [
+        set_key::<RocketTopic>(namespace, cluster),
+        set_key::<RocketConsumerGroup>(namespace, cluster),
+        set_key::<RocketUser>(namespace, cluster),
+    ];
+    for key in &keys {
+        context.metadata.request_full_pass(key);
+    }
+    keys.into_iter().next()
+}
+
 /// No reconcile writes the status of an object that cannot be read: it may belong to no cluster.
 async fn report_unreadable<K: KubeMetadataResource>(
     context: Arc<ReconcileContext>,
@@ -237,12 +282,24 @@ pub async fn reconcile(
     object: Arc<RocketClusterParseResult>,
     shared: Arc<MetadataReconcileContext>,
 ) -> Result<Action, Error> {
-    // The operator reports an unreadable cluster in that cluster's own status.
-    let Ok(cluster) = &object.0 else {
-        return Ok(Action::requeue(RESYNC_INTERVAL));
+    let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
+    let next = match &object.0 {
+        Ok(cluster) => reconcile_metadata(cluster, blocked_reason(cluster), &shared).await?,
+        // Its known fields are enough to tell its objects why they wait.
+        Err(unreadable) => {
+            let known = json!({"metadata": unreadable.metadata, "spec": unreadable.spec});
+            let Ok(cluster) = serde_json::from_value(known) else {
+                return Ok(Action::requeue(RESYNC_INTERVAL));
+            };
+            let blocker = MetadataReconcileBlocker {
+                reason: CLUSTER_NOT_READABLE,
+                message: format!(
+                    "this operator cannot read the RocketCluster {name}: its status says why"
+                ),
+            };
+            reconcile_metadata(&cluster, Some(blocker), &shared).await?
+        }
     };
-    let next = reconcile_metadata(cluster, &shared).await?;
-    let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
     shared
         .context
         .reset_backoff(&namespace, &backoff_key(&name));
@@ -251,6 +308,7 @@ pub async fn reconcile(
 
 async fn reconcile_metadata(
     cluster: &RocketCluster,
+    blocker: Option<MetadataReconcileBlocker>,
     shared: &MetadataReconcileContext,
 ) -> Result<Duration, Error> {
     // Objects whose cluster is gone get their status when the next reconcile does not find it.
@@ -261,7 +319,6 @@ async fn reconcile_metadata(
     let context = &shared.context;
     let security = cluster.spec.security.as_ref();
     let has_users = security.is_some_and(|security| security.authentication.is_some());
-    let blocker = blocked_reason(cluster);
     let client = context.clients.client(&namespace, &name);
     let needs_client = has_users || security.is_some_and(|security| security.tls.is_some());
     // The other controller reads the Secrets. After a start of the operator it may not have done so
@@ -409,7 +466,7 @@ fn blocked_reason(cluster: &RocketCluster) -> Option<MetadataReconcileBlocker> {
     {
         ("ClusterNotReady", "has no broker yet")
     } else {
-        return None;
+        return topics::tenants::blocker(cluster);
     };
     Some(MetadataReconcileBlocker {
         reason,

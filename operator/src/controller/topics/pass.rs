@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::future;
 use kube::ResourceExt as _;
 use operator_core::api::RocketCluster;
+use operator_core::api::VolumeRetentionPolicy::Retain;
 use operator_core::topics::tenants::{self, Tenants};
 use operator_core::topics::{
     self, BrokerGroupMetadata, DesiredMetadata, MetadataProblem, MetadataReconcileBlocker,
@@ -132,10 +133,13 @@ impl<'a> MetadataPass<'a> {
         let scope = last.is_some().then_some(&names);
         let declared = objects::<K>(context, &key, scope).await?;
         let is_empty = declared.is_empty() && !cache.has_objects(&key);
+        if blocker.is_some() {
+            self.cancel_deletions(K::KIND, &declared).await?;
+        }
         // Other namespaces learn nothing about the cluster, not even that it is paused.
         let (declared, strangers): (Vec<_>, Vec<_>) = declared
             .into_iter()
-            .partition(|object| self.tenants.has_grant(object));
+            .partition(|object| tenants::has_grant(self.cluster, object));
         let no_grant = tenants::no_grant(&key.namespace, &key.cluster);
         let mut pending = report_blocked::<K>(context, &key, &strangers, &no_grant).await?;
         if let Some(blocker) = blocker {
@@ -173,6 +177,29 @@ impl<'a> MetadataPass<'a> {
             tokio::time::sleep_until(begun + BURST_PASS_TIME).await;
         }
         Ok(due - begun)
+    }
+
+    /// Puts `whenDeleted: Retain` into effect before a status says so, although nothing else is done.
+    async fn cancel_deletions(
+        &self,
+        kind: MetadataResourceKind,
+        objects: &[DesiredMetadata],
+    ) -> Result<(), Error> {
+        let is_new = |object: &DesiredMetadata| {
+            let reported = object
+                .status
+                .as_ref()
+                .and_then(|status| status.when_deleted);
+            object.when_deleted == Retain && reported != Some(Retain)
+        };
+        if !objects.iter().any(is_new) {
+            return Ok(());
+        }
+        let context = &*self.shared.context;
+        let mut record = MetadataRecord::read(context, self.cluster).await?;
+        let recorded = record.of(kind);
+        tenants::cancel_deletions(objects, &recorded.claims, &mut recorded.notes);
+        record.write(context, self.cluster).await
     }
 
     /// Reads, plans, changes and reports for the names of `scope`, or for all. `declared` are their
@@ -223,6 +250,7 @@ impl<'a> MetadataPass<'a> {
                     &cluster.spec.broker.rebalance_topics,
                 );
                 topics::place_ordered_topics(placements, &declared, &mut brokers, rebalanced);
+                tenants::count_queues(&mut recorded.claims, &declared, &brokers);
             }
             MetadataResourceKind::User => {
                 let foreign =

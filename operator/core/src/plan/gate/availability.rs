@@ -207,6 +207,17 @@ impl SafetyGate<'_> {
 
     pub(super) fn close_keeps_queues(&self, group: i32) -> Result<(), StepBlocker> {
         let staying = &self.cluster.broker.desired_groups;
+        // While a master copies its log back from a slave, it does not know its ordered topics. It
+        // registers afterwards.
+        let master = self
+            .inventories()
+            .get(&group)
+            .and_then(|(pod, _)| self.observed.pod(pod));
+        let is_registered =
+            |pod: &ObservedPod| pod.server.as_ref().is_some_and(|own| own.registered);
+        if let Some(master) = master.filter(|pod| !is_registered(pod) && !pod.ignored) {
+            return StepRisk::KeyOrder.waits(format!("{} is not registered", master.name));
+        }
         if !may_take_messages(self.cluster, group) {
             return Ok(());
         }
@@ -225,8 +236,26 @@ impl SafetyGate<'_> {
         {
             Some(other) => StepRisk::LastWritableQueue
                 .waits(format!("{} takes no messages yet", self.name(other))),
-            None => Ok(()),
+            None => self.close_keeps_listeners(group),
         }
+    }
+
+    /// The clients of a listener that reach this group also reach the masters that stay.
+    fn close_keeps_listeners(&self, group: i32) -> Result<(), StepBlocker> {
+        let staying = &self.cluster.broker.desired_groups;
+        for (listener, found) in &self.observed.listeners {
+            let mut masters = staying
+                .iter()
+                .filter_map(|own| self.group(*own)?.master.as_ref());
+            if (found.brokers.keys()).any(|pod| names::group_of(pod) == Some(group))
+                && let Some(master) = masters.find(|pod| !found.brokers.contains_key(*pod))
+            {
+                return StepRisk::LastWritableQueue.waits(format!(
+                    "{master} has no address of the listener {listener} yet"
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Topics that only one group has are interrupted in any order of restarts.

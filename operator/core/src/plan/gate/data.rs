@@ -31,6 +31,25 @@ impl SafetyGate<'_> {
         if let Some(open) = self.observed.pods.iter().find(is_open) {
             return StepRisk::LastCopy.waits(format!("{} still takes messages", open.name));
         }
+        // A master on an empty volume has begun a new log, which its slaves refuse.
+        let slaves = self
+            .group(group)
+            .filter(|_| !self.cluster.elects_master(group));
+        let mut slaves = slaves.iter().flat_map(|own| own.brokers.iter().skip(1));
+        if let Some(slave) = slaves.find(|own| {
+            own.in_sync == Some(false)
+                && self
+                    .observed
+                    .claims
+                    .get(&own.pod)
+                    .is_some_and(|claim| claim.volume.is_some())
+                && !self.observed.pod(&own.pod).is_some_and(|pod| pod.ignored)
+        }) {
+            return StepRisk::LastCopy.waits(format!(
+                "{} is not in sync, and may have messages that its master lacks",
+                slave.pod
+            ));
+        }
         match remaining_backlog(self.cluster, self.observed, group) {
             None => StepRisk::LastCopy.waits(format!(
                 "the master of {} does not tell what it still has",
@@ -102,7 +121,15 @@ impl SafetyGate<'_> {
         if !pod.ready {
             return StepRisk::LastCopy.waits(format!("{master} is ready"));
         }
-        caught_up(&Vec::from_iter(1..cluster.broker.replicas(group.group) - 1))
+        let staying = cluster.broker.replicas_per_group;
+        // If no slave stays, one that runs and does not follow may have the only copy.
+        let refuses_master = |ordinal: &i32| {
+            let pod = observed.pod(&names::broker_pod(&cluster.name, group.group, *ordinal));
+            staying == 1
+                && pod.is_some_and(|pod| pod.server.is_some() && !pod.ready && !pod.ignored)
+        };
+        let leaving = (staying..cluster.broker.replicas(group.group)).filter(refuses_master);
+        caught_up(&Vec::from_iter((1..staying).chain(leaving)))
     }
 
     /// While failover is turned off, a slave gets its fixed role only under the first broker.
@@ -233,7 +260,15 @@ impl SafetyGate<'_> {
         }
         let standing = group.broker(wanted.ordinal).filter(|_| !hands_over);
         if standing.is_some_and(|broker| broker.role == Some(BrokerStatusRole::Master)) {
+            let brokers = &self.cluster.broker;
+            let mut candidates = (group.brokers.iter())
+                .filter(|own| own.pod != wanted.pod && own.ordinal < brokers.replicas_per_group);
+            let are_fenced = self.cluster.elects_master(wanted.group)
+                && candidates.all(|own| brokers.fenced.contains(&own.pod));
             return risk.waits(match group.elected {
+                _ if are_fenced => format!(
+                    "it is the master of {name}, and all brokers that could take over are fenced: take a broker out of spec.broker.fenced"
+                ),
                 Some(_) => format!(
                     "it is the leader of {name}; `kubectl rocket drain {}` hands the leadership over",
                     wanted.pod

@@ -32,6 +32,7 @@ fn inventory(topics: &[&str]) -> BrokerMetadataInventory {
     BrokerMetadataInventory {
         topics: topics.iter().map(topic).collect(),
         consumer_groups: BTreeSet::from(["billing".to_owned()]),
+        ..BrokerMetadataInventory::default()
     }
 }
 
@@ -210,6 +211,24 @@ fn an_ordered_topic_that_returns_to_a_closed_group_is_not_copied() {
     let next = plan(&groups(1, json!({})), &seen);
     assert_eq!(next.scaling.copies, []);
     assert!(next.scaling.scale_in.unwrap().is_refused);
+}
+
+#[test]
+fn a_group_is_not_closed_while_its_master_may_lack_topics() {
+    let mut seen = observed(&groups(2, json!({})), &[&[], &[]]);
+    let closed = |seen: &ObservedCluster| {
+        plan(&groups(1, json!({})), seen)
+            .cluster
+            .broker
+            .closed
+            .len()
+    };
+    // For example because its disk is full.
+    seen.pods.last_mut().unwrap().ready = false;
+    assert_eq!(closed(&seen), 1);
+    let master = seen.pods.last_mut().unwrap();
+    master.server.as_mut().unwrap().registered = false;
+    assert_eq!(closed(&seen), 0);
 }
 
 #[test]

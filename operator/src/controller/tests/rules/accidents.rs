@@ -2,6 +2,7 @@
 //! remedies of the seeded histories decide about them.
 
 use operator_core::build::{ANNOTATION_IGNORE, ANNOTATION_RESTART};
+use operator_core::upgrade_queue::ANNOTATION_UPDATE_TO;
 
 use super::events::HistoryEvent::LimitPods;
 use super::events::UPDATE_INTERRUPTIONS;
@@ -53,6 +54,22 @@ impl History {
 }
 
 #[test]
+fn a_stateful_set_that_stays_invalid_stalls_the_change() {
+    play("single-master", json!({}), async |history| {
+        history.fake.state().invalid.insert("statefulsets");
+        history.edit_spec("broker.pod.annotations", json!({"a": "b"}));
+        history.step(STEP_TIME).await?;
+        assert_eq!(history.condition("Reconciling")["reason"], "ObjectInvalid");
+        for _ in 0..3 {
+            history.step(IDLE_STEP_TIME).await?;
+        }
+        assert_eq!(history.condition("Stalled")["reason"], "ObjectInvalid");
+        history.fake.state().invalid.clear();
+        Ok(())
+    });
+}
+
+#[test]
 fn a_group_that_a_quota_has_kept_from_running_goes_at_once() {
     for (mode, has_run_before) in [
         ("multi-master", false),
@@ -70,6 +87,28 @@ fn a_group_that_a_quota_has_kept_from_running_goes_at_once() {
             history.edit_spec("broker.pod.annotations", json!({"a": "b"}));
             history.come_to_rest().await?;
             assert!(history.fake.state().max_pods.is_some());
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn members_that_a_quota_has_kept_from_running_go_at_once() {
+    let failover = json!({"nameServer": {"replicas": 3}, "broker": {"failover": {}}});
+    for (mode, patch) in [
+        ("2m-2s-async", json!({})),
+        ("2m-2s-sync", json!({})),
+        ("2m-2s-sync", failover),
+        ("dledger", json!({})),
+    ] {
+        play(mode, patch, async |history| {
+            history.happen(LimitPods).await?;
+            history.change("broker.replicasPerGroup", json!(5)).await?;
+            history
+                .change("broker.replicasPerGroup", Value::Null)
+                .await?;
+            history.wait().await?;
+            assert_eq!(history.condition("Ready")["status"], "True", "{mode}");
             Ok(())
         });
     }
@@ -167,6 +206,32 @@ fn a_group_whose_stateful_set_is_deleted_does_not_wait_for_the_others() {
         );
         Ok(())
     });
+}
+
+#[test]
+fn a_group_that_is_being_removed_stays_open_if_its_stateful_set_is_deleted() {
+    let two = json!({"broker": {"groups": 2, "fenced": ["demo-broker-0-0"]}});
+    play("multi-master", two, async |history| {
+        history.change("broker.groups", json!(1)).await?;
+        history.delete("statefulsets", "demo-broker-1");
+        history.wait().await?;
+        assert!(history.facts().writable.contains("demo-broker-1"));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_group_is_not_removed_while_a_slave_may_have_more_than_its_master() {
+    play(
+        "2m-2s-async",
+        json!({"broker": {"groups": 2}}),
+        async |history| {
+            history.fake.lose_node_of(&["demo-broker-1-1"]);
+            history.change("broker.groups", json!(1)).await?;
+            assert!(history.fake.get("statefulsets", "demo-broker-1").is_some());
+            Ok(())
+        },
+    );
 }
 
 #[test]
@@ -343,9 +408,14 @@ fn a_group_that_is_added_while_nothing_runs_gets_the_topics() {
 #[test]
 fn a_rollback_ends_when_its_cause_is_gone() {
     let env = json!([{"name": "DB", "valueFrom": {"secretKeyRef": {"name": "db", "key": "url"}}}]);
-    for path in ["broker.pod.env", "nameServer.pod.env"] {
+    let private_image = json!({"imagePullSecrets": [{"name": "db"}], "initContainers": [{"name": "setup", "image": "private/setup:1"}]});
+    for (path, value) in [
+        ("broker.pod.env", &env),
+        ("nameServer.pod.env", &env),
+        ("broker.pod", &private_image),
+    ] {
         play("multi-master", json!({}), async |history| {
-            history.change(path, env.clone()).await?;
+            history.change(path, value.clone()).await?;
             history.wait().await?;
             assert_eq!(history.condition("Degraded")["reason"], "RolledBack");
             let generation = history.cluster()["metadata"]["generation"].take();
@@ -363,6 +433,27 @@ fn an_ignored_pod_is_left_out_of_its_budget() {
     for (mode, replicas) in [("2m-2s-async", 4), ("dledger", 5)] {
         let patch = json!({"broker": {"replicasPerGroup": replicas}});
         play(mode, patch, History::check_ignored_pod);
+    }
+}
+
+#[test]
+fn an_ignored_pod_restarts_last_and_causes_no_rollback() {
+    for (mode, replicas) in [("2m-2s-async", 3), ("dledger", 5)] {
+        let patch = json!({"broker": {"replicasPerGroup": replicas}});
+        play(mode, patch, async |history| {
+            history.fake.lose_node_of(&["demo-broker-0-2"]);
+            history.step(STEP_TIME).await?;
+            annotate(&history.fake, "demo-broker-0-2", ANNOTATION_IGNORE, "true");
+            history
+                .change("broker.pod.annotations", json!({"a": "b"}))
+                .await?;
+            for time in [[STEP_TIME; STEPS], [IDLE_STEP_TIME; STEPS]].concat() {
+                history.step(time).await?;
+            }
+            assert_eq!(history.cluster()["status"]["upToDateBrokers"], replicas);
+            assert_eq!(history.model.rollbacks, 0);
+            Ok(())
+        });
     }
 }
 
@@ -393,6 +484,96 @@ fn a_cluster_keeps_its_version_until_somebody_asks() {
         history.edit_spec("broker.groups", json!(2));
         history.come_to_rest().await?;
         assert_eq!(history.tags(), ["v1".to_owned()].into());
+        Ok(())
+    });
+}
+
+#[test]
+fn a_rollback_brings_no_update_against_the_policy() {
+    let manual = json!({"updates": {"policy": "Manual"}});
+    for upgrades_first in [true, false] {
+        play("single-master", manual.clone(), async |history| {
+            if upgrades_first {
+                history.upgrade_operator();
+                history.come_to_rest().await?;
+            }
+            history
+                .change("broker.config", json!({"endsTheStart": "1"}))
+                .await?;
+            history.wait().await?;
+            assert_eq!(history.condition("Stalled")["reason"], "RolledBack");
+            history.model.restarted.clear();
+            if !upgrades_first {
+                history.upgrade_operator();
+                history.wait().await?;
+            }
+            history.edit_spec("broker.config", Value::Null);
+            history.come_to_rest().await?;
+            assert_eq!(history.model.restarted.len(), 0, "{upgrades_first}");
+            assert_eq!(history.tags(), ["v1".to_owned()].into());
+            assert_eq!(history.condition("UpdatePending")["reason"], "Manual");
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_revert_is_no_update() {
+    let patch =
+        json!({"updates": {"policy": "Manual"}, "broker": {"backup": {"to": "s3://backups/mq"}}});
+    play("single-master", patch, async |history| {
+        let backup = history.spec()["broker"]["backup"].take();
+        history.change("hibernated", json!(true)).await?;
+        history.change("broker.backup", Value::Null).await?;
+        history.change("broker.backup", backup).await?;
+        history.come_to_rest().await?;
+        assert_eq!(history.condition("UpdatePending")["status"], "False");
+        Ok(())
+    });
+}
+
+#[test]
+fn an_unfinished_update_does_not_ask_for_the_next_one() {
+    let manual =
+        json!({"updates": {"policy": "Manual", "skipImageCheck": true}, "broker": {"groups": 2}});
+    play("multi-master", manual, async |history| {
+        history.fake.lose_node_of(&["demo-broker-1-0"]);
+        history.upgrade_operator();
+        (history.fake).edit("rocketclusters", "demo", |cluster| {
+            cluster["metadata"]["annotations"][ANNOTATION_UPDATE_TO] = json!("v2");
+        });
+        history.wait().await?;
+        assert_eq!(history.condition("UpdatePending")["reason"], "Updating");
+        history.upgrade_operator();
+        history.come_to_rest().await?;
+        assert_eq!(history.tags(), ["v2".to_owned()].into());
+        Ok(())
+    });
+}
+
+#[test]
+fn a_claim_that_was_never_bound_does_not_keep_volumes_from_growing() {
+    play("dledger", json!({}), async |history| {
+        let claims = "persistentvolumeclaims";
+        let mut claim = history.fake.get(claims, "data-demo-broker-0-2").unwrap();
+        let unbound = json!({"metadata": {"name": "data-demo-broker-0-3", "uid": "unbound"}, "spec": {"volumeName": null}, "status": null});
+        crate::fixtures::merge_patch(&mut claim, &unbound);
+        history.fake.insert(claims, claim);
+        history.change("broker.storage.size", json!("2Gi")).await?;
+        assert_eq!(history.condition("Ready")["status"], "True");
+        assert_eq!(history.cluster()["status"]["brokerVolumeSize"], "2Gi");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_fenced_broker_can_be_removed() {
+    let fenced = json!({"broker": {"groups": 2, "fenced": ["demo-broker-1-0"]}});
+    play("multi-master", fenced, async |history| {
+        history.change("broker.groups", json!(1)).await?;
+        history.wait().await?;
+        assert_eq!(history.brokers(), ["demo-broker-0-0"]);
+        assert_eq!(history.condition("Stalled")["reason"], "UnknownBroker");
         Ok(())
     });
 }

@@ -80,7 +80,7 @@ pub(super) struct HistoryModel {
     /// When each group last had a master, in seconds.
     had_master: BTreeMap<String, i64>,
     /// The pods that the operator has restarted.
-    restarted: BTreeSet<String>,
+    pub(super) restarted: BTreeSet<String>,
     /// The uid of the user that was last seen ready.
     ready_user: Value,
     /// The spec has changed, or a StatefulSet was scaled, since the cluster was last at rest.

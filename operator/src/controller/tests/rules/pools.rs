@@ -94,6 +94,23 @@ fn a_group_keeps_its_pool_until_it_elects_its_master() {
 }
 
 #[test]
+fn a_master_that_only_fenced_brokers_could_replace_names_the_fence() {
+    let slaves = ["demo-broker-0-1", "demo-broker-0-2"];
+    for (mode, patch, fenced) in [
+        ("dledger", json!({}), &slaves[..]),
+        ("2m-2s-async", with_failover(), &slaves[..1]),
+    ] {
+        play(mode, patch, async |history| {
+            history.change("broker.fenced", json!(fenced)).await?;
+            history.change("broker.pools", moved()).await?;
+            history.come_to_rest().await?;
+            assert_eq!(history.spec()["broker"]["fenced"], Value::Null);
+            history.finish_move().await
+        });
+    }
+}
+
+#[test]
 fn a_group_does_not_move_to_smaller_volumes_or_delete_a_claim_of_somebody_else() {
     let larger = json!({"broker": {"storage": {"size": "3Gi"}}});
     play("dledger", larger, async |history| {
@@ -238,4 +255,44 @@ fn a_change_of_one_pool_restarts_only_its_pods_although_an_update_waits() {
         assert_eq!(history.fake.get("pods", "demo-broker-0-0"), other);
         Ok(())
     });
+}
+
+#[test]
+fn a_cluster_that_is_applied_again_without_its_pools_invents_no_groups() {
+    let pools = json!([{"name": "a"}, {"name": "b", "firstGroup": 5, "groups": 1}]);
+    let patch = json!({"broker": {"groups": 2, "pools": pools}});
+    play("multi-master", patch, async |history| {
+        let selector = history.cluster()["status"]["selector"].to_string();
+        assert!(
+            selector.ends_with("pod-index=0,rocketcluster.io/group in (0,1)\""),
+            "{selector}"
+        );
+        let mut spec = history.spec();
+        spec["broker"] = json!({"storage": {"size": "1Gi"}});
+        history.recreate_cluster(spec)?;
+        history.come_to_rest().await?;
+        assert_eq!(history.brokers(), ["demo-broker-0-0", "demo-broker-1-0"]);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_pool_serves_a_listener_until_the_next_one_has_addresses() {
+    let listener =
+        json!({"name": "external", "type": "NodePort", "firstPort": 30000, "host": "mq"});
+    play(
+        "multi-master",
+        json!({"listeners": [listener]}),
+        async |history| {
+            history.fake.state().taken_ports.extend(30_010..30_100);
+            history
+                .change("broker.pools", json!([{"name": "new", "firstGroup": 3}]))
+                .await?;
+            history.wait().await?;
+            assert!(history.facts().writable.contains("demo-broker-0"));
+            history.come_to_rest().await?;
+            assert_eq!(history.brokers(), ["demo-broker-3-0"]);
+            Ok(())
+        },
+    );
 }

@@ -74,7 +74,7 @@ impl History {
             self.edit_spec("broker.storage.size", json!(size));
         } else if message.contains("free the port") {
             self.fake.state().taken_ports.clear();
-        } else if message.contains("take a broker out of spec.broker.fenced") {
+        } else if message.contains("out of spec.broker.fenced") {
             self.edit_spec("broker.fenced", Value::Null);
         } else if let Some(topics) = between(message, "compacted topics (", ")") {
             self.add_names("rebalanceTopics", topics.split("; "));

@@ -1,5 +1,7 @@
 //! Histories about topics and users that are written by hand, under the same rules.
 
+use operator_core::topics::{BrokerMetadataEntry, MetadataResourceKind, UserAccount};
+
 use super::*;
 
 fn insert(history: &History, plural: &str, kind: &str, name: &str, mut spec: Value) {
@@ -58,4 +60,26 @@ async fn a_secret_that_somebody_else_delivers_is_waited_for() {
     rest(&mut history).await;
     let user = history.fake.get("rocketusers", "app").unwrap();
     assert_eq!(user["status"]["conditions"][0]["reason"], "WaitsForSecret");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_group_gets_a_user_without_an_object_although_it_lacks_no_topic() {
+    clock::start();
+    let mut history = History::new(0, 1);
+    history.apply_spec(json!({"mode": "multi-master", "broker": {"groups": 1}, "security": {"authentication": {}}}));
+    rest(&mut history).await;
+    history.fake.state().stores.tables.clear();
+    let user = BrokerMetadataEntry::User(UserAccount::default());
+    (history.fake.state().stores.metadata)
+        .table("demo-broker-0", MetadataResourceKind::User)
+        .insert("imported".to_owned(), user);
+    history.edit_spec("broker.groups", json!(2));
+    rest(&mut history).await;
+    let users = history
+        .fake
+        .state()
+        .stores
+        .metadata
+        .users_of("demo-broker-1");
+    assert!(users.contains_key("imported"), "{users:?}");
 }

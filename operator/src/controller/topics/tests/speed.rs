@@ -122,6 +122,26 @@ async fn many_topics_cost_one_status_write_each_and_then_almost_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_record_that_is_deleted_is_made_again_at_once() {
+    let mut operator = WatchingOperator::with_topics(0);
+    operator.create("orders", json!({"messageType": "FIFO"}));
+    operator.list();
+    for _ in 0..3 {
+        operator.reconcile(RESYNC_INTERVAL).await;
+    }
+    let mut record = operator.fake.get("configmaps", RECORD).unwrap();
+    operator.fake.remove("configmaps", RECORD);
+    record["metadata"]["namespace"] = json!("shop");
+    let deleted = serde_json::from_value(record["metadata"].take()).unwrap();
+    assert!(record_deleted(&operator.shared.context, &deleted).is_some());
+    operator.reconcile(Duration::ZERO).await;
+    assert_eq!(
+        operator.fake.get("configmaps", RECORD).unwrap()["data"],
+        record["data"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn many_ordered_topics_share_one_more_write() {
     let mut operator = WatchingOperator::with_topics(0);
     for number in 0..100 {

@@ -420,3 +420,66 @@ async fn an_unreadable_user_keeps_only_its_own_accounts_and_only_while_it_has_a_
     rig.reconcile().await;
     assert_eq!(rig.names(), ALL[1..]);
 }
+
+#[tokio::test]
+async fn retain_is_in_effect_when_the_status_says_so_although_the_cluster_is_stopped() {
+    for field in ["paused", "hibernated", "unknown"] {
+        let rig = TenantRig::with_objects().await;
+        rig.apply("rockettopics", "own", json!({"whenDeleted": "Delete"}));
+        rig.reconcile().await;
+        let stop = |on: bool| {
+            (rig.fake).edit("rocketclusters", "demo", |o| {
+                o["spec"][field] = json!(on.then_some(true))
+            })
+        };
+        stop(true);
+        for (plural, name, policy) in [
+            ("rockettopics", "own", "Retain"),
+            (TOPICS, "t-gone", "Retain"),
+            (TOPICS, "t-kept", "Delete"),
+        ] {
+            rig.fake.edit(plural, name, |o| {
+                o["spec"]["whenDeleted"] = json!(policy);
+                o["metadata"]["generation"] = json!(2);
+            });
+            rig.reconcile().await;
+            assert_eq!(rig.status(plural, name)["whenDeleted"], "Retain");
+            rig.fake.remove(plural, name);
+        }
+        stop(false);
+        rig.reconcile().await;
+        assert_eq!(rig.names(), [&["own=8"], &ALL[..]].concat());
+    }
+}
+
+#[tokio::test]
+async fn a_mistake_in_the_entry_of_a_tenant_revokes_nothing() {
+    let rig = TenantRig::with_objects().await;
+    rig.grant(json!([{"namespace": "team", "prefix": "broker-"}]));
+    assert_eq!(rig.ready(USERS, "t-app").await, "True AsAsked");
+    rig.apply(TOPICS, "broker-x", json!({}));
+    assert_eq!(rig.ready(TOPICS, "broker-x").await, "False InvalidSpec");
+    assert_eq!(rig.names(), ALL);
+}
+
+#[tokio::test]
+async fn queues_count_against_the_quota_until_the_brokers_lose_them() {
+    let rig = TenantRig::new(json!({"queues": 6})).await;
+    rig.apply(TOPICS, "t-a", json!({"queues": 5}));
+    rig.reconcile().await;
+    // Brokers do not take this change.
+    rig.apply(
+        TOPICS,
+        "t-a",
+        json!({"queues": 1, "cleanupPolicy": "Compaction"}),
+    );
+    rig.apply(TOPICS, "t-b", json!({"queues": 5}));
+    for _ in 0..2 {
+        assert_eq!(rig.ready(TOPICS, "t-b").await, "False QuotaExceeded");
+    }
+    rig.apply(TOPICS, "t-a", json!({"queues": 1}));
+    for _ in 0..2 {
+        rig.reconcile().await;
+    }
+    assert_eq!(rig.ready(TOPICS, "t-b").await, "True AsAsked");
+}
