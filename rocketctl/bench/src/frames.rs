@@ -40,6 +40,21 @@ fn frame(header: String, body: &[u8]) -> (Vec<u8>, usize) {
     (bytes, 8)
 }
 
+/// Appends a request whose `extFields` are these members of a JSON object.
+pub(crate) fn write_request(
+    out: &mut Vec<u8>,
+    code: i32,
+    slot: u32,
+    fields: std::fmt::Arguments<'_>,
+    body: &[u8],
+) {
+    let header = format!(
+        r#"{{"code":{code},"extFields":{{{fields}}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":409}}"#,
+        FIRST_OPAQUE + slot
+    );
+    out.extend_from_slice(&frame(header, body).0);
+}
+
 /// Flags of a pull: the request has the subscription, and it may wait for messages.
 const SUBSCRIPTION: u32 = 4;
 const SUSPEND: u32 = 2;
@@ -391,18 +406,18 @@ impl<'a> BenchResponseView<'a> {
         u64::from_str_radix(digits, 16).ok()
     }
 
-    /// Number of complete messages in the body of a pull.
+    /// The complete messages in the body of a pull.
+    pub(crate) fn each_record(&self) -> impl Iterator<Item = &'a [u8]> {
+        let mut rest = self.body;
+        std::iter::from_fn(move || {
+            let size = u32::from_be_bytes(*rest.first_chunk()?) as usize;
+            rest.split_off(..size).filter(|_| size >= 4)
+        })
+    }
+
+    /// Their number.
     pub(crate) fn records(&self) -> u64 {
-        let (mut n, mut rest) = (0, self.body);
-        while let Some(size) = rest.first_chunk::<4>() {
-            let size = u32::from_be_bytes(*size) as usize;
-            if size < 4 || size > rest.len() {
-                break;
-            }
-            n += 1;
-            rest = &rest[size..];
-        }
-        n
+        self.each_record().count() as u64
     }
 
     pub(crate) fn remark(&self) -> String {

@@ -6,6 +6,7 @@
 //! coordinated omission).
 
 mod grpc;
+mod pubsub;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -21,6 +22,7 @@ use rustix::time::{
 };
 use serde::Serialize;
 
+pub use self::pubsub::BenchSubscribers;
 pub use crate::frames::NUMBER;
 use crate::frames::{
     BenchRequestTemplate, BenchResponseView, PullFilterAndLongPollTimeout, acknowledge,
@@ -72,6 +74,8 @@ pub struct BenchWorkload {
     pub broker: SocketAddr,
     /// Clients send or pop with gRPC, at this address.
     pub grpc: Option<SocketAddr>,
+    /// Sends go to many topics, on which these consumers wait.
+    pub subscribers: Option<BenchSubscribers>,
     /// How many popped messages one gRPC call acknowledges. Stock clients make a call for each.
     pub acks_per_call: usize,
     pub connections: usize,
@@ -111,6 +115,7 @@ impl BenchWorkload {
             kind: BenchWorkloadKind::Send { body_size: 1024 },
             broker,
             grpc: None,
+            subscribers: None,
             acks_per_call: 32,
             connections,
             in_flight_per_connection: window,
@@ -207,6 +212,11 @@ pub struct BenchLoadReport {
     pub p99_ms: f64,
     pub p999_ms: f64,
     pub max_ms: f64,
+    /// From the time at which a send was due until a subscriber has its message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delivery_p50_ms: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delivery_p99_ms: Option<f64>,
     /// `None` if the broker's process is not visible.
     pub broker_cpu_us_per_message: Option<f64>,
     pub client_cores: f64,
@@ -294,6 +304,9 @@ impl LoadGeneratorStats {
 pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
     if let Some(at) = load.grpc {
         return grpc::run(load, at);
+    }
+    if let Some(subscribers) = load.subscribers {
+        return pubsub::run(load, subscribers);
     }
     let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     let body = vec![
@@ -490,6 +503,8 @@ pub(crate) fn report(
         p99_ms: ms(0.99),
         p999_ms: ms(0.999),
         max_ms: tally.latency.max() as f64 / 1000.0,
+        delivery_p50_ms: None,
+        delivery_p99_ms: None,
         broker_cpu_us_per_message: broker_cpu
             .filter(|_| tally.messages > 0)
             .map(|s| s * 1e6 / tally.messages as f64),
@@ -695,17 +710,7 @@ impl LoadGenerator<'_> {
             .write(&mut link.output, &mut link.output_written)?;
         if blocked != link.wants_write {
             link.wants_write = blocked;
-            let flags = if blocked {
-                epoll::EventFlags::IN | epoll::EventFlags::OUT
-            } else {
-                epoll::EventFlags::IN
-            };
-            epoll::modify(
-                &self.epoll,
-                link.socket.tcp(),
-                epoll::EventData::new_u64(n as u64),
-                flags,
-            )?;
+            link.socket.set_interest(&self.epoll, n, blocked)?;
         }
         Ok(())
     }

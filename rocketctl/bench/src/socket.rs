@@ -2,11 +2,13 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use remoting::tls::{TlsContext, TlsSettings};
+use rustix::event::epoll;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, ProtocolVersion};
 
@@ -53,6 +55,19 @@ impl NonBlockingSocket {
 
     pub(crate) fn tcp(&self) -> &TcpStream {
         &self.tcp
+    }
+
+    /// Lets `poll` report input under this index, and also room for output if that `wants_write`.
+    pub(crate) fn set_interest(
+        &self,
+        poll: &OwnedFd,
+        index: usize,
+        wants_write: bool,
+    ) -> Result<()> {
+        let mut flags = epoll::EventFlags::IN;
+        flags.set(epoll::EventFlags::OUT, wants_write);
+        let data = epoll::EventData::new_u64(index as u64);
+        Ok(epoll::modify(poll, &self.tcp, data, flags)?)
     }
 
     /// Reads what has arrived into `input` from `filled` on. `input` grows if it is full.

@@ -16,7 +16,7 @@ use clap::{Args, ValueEnum};
 use super::cost::{self, BenchCostCheckArgs};
 use super::servers::{self, BenchCluster, BenchDeploymentMode, BrokerImplementation};
 use super::summary::{BenchScenarioResult, SavedBenchResults, ThroughputRatio};
-use super::{failover, lite, scenarios};
+use super::{failover, lite, pubsub, scenarios};
 
 #[derive(Args, Debug)]
 pub(crate) struct BenchCompareArgs {
@@ -68,6 +68,11 @@ pub(crate) struct BenchCompareArgs {
 /// One block of results. Its name is also in the marks of the Markdown file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum BenchScenario {
+    /// 3,000 and 10,000 sends a second to 50 topics, on which two consumer groups wait: CPU per send
+    /// and the time until its delivery.
+    Pubsub,
+    /// The same, compared with a server that does only the reads and writes that no broker can avoid.
+    PubsubFloor,
     /// Sends with ASYNC_FLUSH, a new one for each response: TPS, broker CPU per message, p50, p99.
     Send,
     /// 5,000 sends a second, independent of the responses: p50, p99.
@@ -142,7 +147,9 @@ pub(super) enum BenchScenario {
     All,
 }
 
-const ALL: [BenchScenario; 33] = [
+const ALL: [BenchScenario; 35] = [
+    BenchScenario::Pubsub,
+    BenchScenario::PubsubFloor,
     BenchScenario::Send,
     BenchScenario::Open,
     BenchScenario::Transactions,
@@ -318,6 +325,28 @@ impl ComparedBenchMetric {
         }
     }
 
+    /// For a load with subscribers. The bar is for the CPU time and the median.
+    pub(super) fn of_deliveries(bar: Option<f64>) -> [Self; 3] {
+        [
+            ComparedBenchMetric {
+                what: "broker CPU per send",
+                bar,
+                ..Self::cpu(0.0)
+            },
+            ComparedBenchMetric {
+                what: "p50 until delivery",
+                value: |r| r.delivery_p50_ms.unwrap_or(f64::NAN),
+                bar,
+                ..Self::p50()
+            },
+            ComparedBenchMetric {
+                what: "p99 until delivery",
+                value: |r| r.delivery_p99_ms.unwrap_or(f64::NAN),
+                ..Self::p50()
+            },
+        ]
+    }
+
     pub(super) fn p99(bar: Option<f64>) -> Self {
         ComparedBenchMetric {
             what: "p99",
@@ -461,6 +490,8 @@ fn name_of(row: BenchScenario) -> String {
 impl BenchContext<'_> {
     fn row(&self, row: BenchScenario) -> Result<Vec<BenchResultRow>> {
         match row {
+            BenchScenario::Pubsub => pubsub::against_upstream(self),
+            BenchScenario::PubsubFloor => pubsub::against_floor(self),
             BenchScenario::Send => scenarios::send(self),
             BenchScenario::Open => scenarios::open(self),
             BenchScenario::Transactions => scenarios::transactions(self),

@@ -13,6 +13,7 @@ use bench::load::{self, BenchWorkload, BenchWorkloadKind};
 use clap::{Args, ValueEnum};
 
 use super::compare::{BenchContext, BenchResultRow};
+use super::pubsub;
 use super::scenarios::{self, installed, run_until};
 use super::servers::BenchCluster;
 
@@ -52,6 +53,8 @@ pub(super) enum PerMessageCostMetric {
     Calls,
     /// Wake-ups of another thread for each send of a single connection.
     HandOffs,
+    /// System calls of a send with its deliveries to two waiting consumers and their next pulls.
+    DeliveryCalls,
 }
 
 impl PerMessageCostMetric {
@@ -69,6 +72,8 @@ impl PerMessageCostMetric {
             Self::Calls => 4.0,
             // None but for the threads that look around now and then.
             Self::HandOffs => 0.02,
+            // Whether a second thread is woken for the two pulls depends on the scheduler.
+            Self::DeliveryCalls => 14.0,
         }
     }
 
@@ -90,6 +95,9 @@ impl PerMessageCostMetric {
             Self::GrpcAck => "the same with one call for each acknowledgement (callgrind)",
             Self::Calls => "system calls per send, 64x1 (strace)",
             Self::HandOffs => "thread hand-offs per send, 1x1 (futex calls)",
+            Self::DeliveryCalls => {
+                "system calls per send with two deliveries, one at a time (strace)"
+            }
         }
     }
 
@@ -111,8 +119,9 @@ impl PerMessageCostMetric {
             Self::GrpcSend => instructions(CONF, warm, measured_grpc_sends),
             Self::GrpcReceive => instructions(CONF, fill, |servers| measured_receives(servers, 32)),
             Self::GrpcAck => instructions(CONF, fill, |servers| measured_receives(servers, 1)),
-            Self::Calls => Ok(traced(bench, 64)?.0),
-            Self::HandOffs => Ok(traced(bench, 1)?.1),
+            Self::Calls => Ok(traced(bench, |_| Ok(None), measured_sends)?.0),
+            Self::HandOffs => Ok(traced(bench, |_| Ok(None), measured_single_sends)?.1),
+            Self::DeliveryCalls => Ok(traced(bench, subscribed_topics, measured_deliveries)?.0),
         }
     }
 }
@@ -202,6 +211,17 @@ fn measured_sends(servers: &BenchCluster) -> Result<u64> {
 /// scheduler, and changes the count by more than the difference that is to be measured.
 fn measured_single_sends(servers: &BenchCluster) -> Result<u64> {
     sends(servers, 1, MEASURED_SENDS)
+}
+
+/// Creates the topics of the row `pubsub`, and the files of nearly all their queues.
+fn subscribed_topics(servers: &BenchCluster) -> Result<Option<TcpStream>> {
+    pubsub::make_topics(servers)?;
+    run_until(&pubsub::workload(servers, None), 2 * WARM_UP_MESSAGES)?;
+    Ok(None)
+}
+
+fn measured_deliveries(servers: &BenchCluster) -> Result<u64> {
+    run_until(&pubsub::workload(servers, None), MEASURED_SENDS)
 }
 
 /// Sends messages to pull, and pulls some so that everything is created.
@@ -305,15 +325,19 @@ fn instructions(
 
 /// All system calls, and the futex calls, per send. Those of a broker that is idle for the same
 /// time are subtracted, because periodic work costs more for each send the slower the machine is.
-fn traced(bench: &BenchContext<'_>, connections: usize) -> Result<(f64, f64)> {
+fn traced(
+    bench: &BenchContext<'_>,
+    before: BenchSetupFn,
+    measured: BenchWorkloadFn,
+) -> Result<(f64, f64)> {
     let duration = Cell::new(Duration::ZERO);
-    let (all, futex, messages) = calls(bench, connections, |servers| {
+    let (all, futex, messages) = calls(bench, before, |servers| {
         let began = Instant::now();
-        let messages = sends(servers, connections, MEASURED_SENDS);
+        let messages = measured(servers);
         duration.set(began.elapsed());
         messages
     })?;
-    let (all_idle, futex_idle, _) = calls(bench, connections, |_| {
+    let (all_idle, futex_idle, _) = calls(bench, before, |_| {
         std::thread::sleep(duration.get());
         Ok(0)
     })?;
@@ -325,10 +349,10 @@ fn traced(bench: &BenchContext<'_>, connections: usize) -> Result<(f64, f64)> {
 /// `load`.
 fn calls(
     bench: &BenchContext<'_>,
-    connections: usize,
+    before: BenchSetupFn,
     load: impl Fn(&BenchCluster) -> Result<u64>,
 ) -> Result<(f64, f64, u64)> {
-    let out = bench.dir.join(format!("strace-{connections}"));
+    let out = bench.dir.join("strace");
     let _ = fs::remove_file(&out);
     let wrap = ["strace", "-D", "-f", "-c", "-o"]
         .map(str::to_owned)
@@ -336,6 +360,7 @@ fn calls(
         .chain([out.display().to_string()])
         .collect::<Vec<_>>();
     let servers = bench.start_under(&wrap, CONF)?;
+    let _open = before(&servers)?;
     let messages = load(&servers)?;
     drop(servers);
     let calls = |text: &str, name: &str| -> Option<f64> {

@@ -13,7 +13,11 @@ mod cost;
 #[cfg(target_os = "linux")]
 mod failover;
 #[cfg(target_os = "linux")]
+mod floor;
+#[cfg(target_os = "linux")]
 mod lite;
+#[cfg(target_os = "linux")]
+mod pubsub;
 #[cfg(target_os = "linux")]
 mod scenarios;
 #[cfg(target_os = "linux")]
@@ -27,6 +31,7 @@ fn main() -> std::process::ExitCode {
     let done = match Cli::parse() {
         Cli::Compare(args) => compare::run(&args),
         Cli::Check(args) => cost::check(&args),
+        Cli::Floor(args) => floor::run(&args),
     };
     match done {
         Ok(()) => std::process::ExitCode::SUCCESS,
@@ -56,4 +61,7 @@ enum Cli {
     /// Count the instructions, system calls and thread switches of a message, and fail if they are
     /// above their bars. Needs valgrind and strace.
     Check(cost::BenchCostCheckArgs),
+    /// The server with which the row pubsub-floor compares ours.
+    #[command(hide = true)]
+    Floor(floor::FloorArgs),
 }

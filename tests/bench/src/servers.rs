@@ -149,6 +149,28 @@ pub(super) struct BenchCluster {
 }
 
 impl BenchCluster {
+    /// Starts [`super::floor`] in the place of a broker.
+    pub(super) fn floor(dir: &Path) -> Result<Self> {
+        let side = BrokerImplementation::Baseline;
+        let broker = SocketAddr::from(([127, 0, 0, 1], side.ports().0));
+        fs::create_dir_all(dir)?;
+        let mut command = Command::new(std::env::current_exe()?);
+        command
+            .args(["floor", &broker.to_string()])
+            .arg(dir.join("commitlog"));
+        Ok(Self {
+            name_servers: Vec::new(),
+            brokers: vec![start_broker(&mut command, dir, &|_| listens(broker))?],
+            commands: vec![command],
+            mode: BenchDeploymentMode::Alone,
+            dir: dir.to_owned(),
+            side,
+            broker,
+            at: 0,
+            started_in: Duration::ZERO,
+        })
+    }
+
     /// Process id of the broker that accepts sends.
     pub(super) fn broker_pid(&self) -> u32 {
         self.brokers[self.at].id()

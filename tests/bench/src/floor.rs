@@ -1,0 +1,197 @@
+//! The least that any broker has to do for the row `pubsub`: one thread, one `pwrite` for each turn
+//! of its event loop, and one write for each connection. It has no index, checksums, consumer offsets
+//! or retention, and trusts its clients. What it costs is mostly the kernel's wake-ups.
+
+use std::collections::{HashMap, VecDeque};
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use protocol::request_code::{PULL_MESSAGE, SEND_MESSAGE_V2};
+use rustix::event::epoll::{self, EventData, EventFlags};
+
+/// Bytes of a record before its body, and behind it for topic and properties.
+const RECORD_HEAD: usize = 88;
+const RECORD_TAIL: usize = 120;
+/// The records that a queue keeps in memory. A consumer that is further behind misses the others.
+const KEPT_RECORDS: usize = 64;
+const READ_BUFFER: usize = 1 << 20;
+const MAX_EVENTS: usize = 64;
+/// Identifies the events of the listener. Connections are numbered from 0.
+const LISTENER: u64 = u64::MAX;
+
+#[derive(Args, Debug)]
+pub(crate) struct FloorArgs {
+    listen: SocketAddr,
+    /// The file to which messages are appended.
+    log: PathBuf,
+}
+
+#[derive(Default)]
+struct FloorQueue {
+    records: VecDeque<Vec<u8>>,
+    max_offset: usize,
+    /// The connection and the opaque of each waiting pull.
+    suspended_pulls: Vec<(usize, String)>,
+}
+
+struct FloorConnection {
+    socket: TcpStream,
+    input: Vec<u8>,
+    input_len: usize,
+    output: Vec<u8>,
+}
+
+#[derive(Default)]
+struct FloorBroker {
+    connections: Vec<FloorConnection>,
+    queues: HashMap<String, FloorQueue>,
+    unwritten: Vec<u8>,
+    /// The connections that may have output.
+    unflushed: Vec<usize>,
+}
+
+/// Serves until the process is ended.
+pub(crate) fn run(args: &FloorArgs) -> Result<()> {
+    let (listener, log) = (TcpListener::bind(args.listen)?, File::create(&args.log)?);
+    let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+    epoll::add(
+        &poll,
+        &listener,
+        EventData::new_u64(LISTENER),
+        EventFlags::IN,
+    )?;
+    let (mut broker, mut log_end) = (FloorBroker::default(), 0);
+    let mut events = Vec::with_capacity(MAX_EVENTS);
+    loop {
+        events.clear();
+        match epoll::wait(&poll, rustix::buffer::spare_capacity(&mut events), None) {
+            Ok(_) | Err(rustix::io::Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+        for id in events.iter().map(|event| event.data.u64()) {
+            if id == LISTENER {
+                let (socket, _) = listener.accept()?;
+                socket.set_nodelay(true)?;
+                let id = EventData::new_u64(broker.connections.len() as u64);
+                epoll::add(&poll, &socket, id, EventFlags::IN)?;
+                broker.connections.push(FloorConnection {
+                    socket,
+                    input: vec![0; READ_BUFFER],
+                    input_len: 0,
+                    output: Vec::new(),
+                });
+            } else if !broker.read(id as usize)? {
+                epoll::delete(&poll, &broker.connections[id as usize].socket)?;
+                for queue in broker.queues.values_mut() {
+                    queue.suspended_pulls.retain(|(own, _)| *own != id as usize);
+                }
+            }
+        }
+        log.write_all_at(&broker.unwritten, log_end)?;
+        log_end += broker.unwritten.len() as u64;
+        broker.unwritten.clear();
+        for id in broker.unflushed.drain(..) {
+            let connection = &mut broker.connections[id];
+            // The next read tells that the peer is gone.
+            let _ = connection.socket.write_all(&connection.output);
+            connection.output.clear();
+        }
+    }
+}
+
+impl FloorBroker {
+    /// Serves the requests of one read. Returns false if the connection has ended.
+    fn read(&mut self, id: usize) -> Result<bool> {
+        let connection = &mut self.connections[id];
+        let mut input = std::mem::take(&mut connection.input);
+        let Ok(count @ 1..) = connection.socket.read(&mut input[connection.input_len..]) else {
+            return Ok(false);
+        };
+        let end = connection.input_len + count;
+        let mut rest = &input[..end];
+        while let Some((frame, next)) = split_counted(rest) {
+            let (header, body) = split_counted(frame).context("a frame without a JSON header")?;
+            self.serve(id, std::str::from_utf8(header)?, body)?;
+            rest = next;
+        }
+        let left = rest.len();
+        input.copy_within(end - left..end, 0);
+        (self.connections[id].input, self.connections[id].input_len) = (input, left);
+        self.unflushed.push(id);
+        Ok(true)
+    }
+
+    fn serve(&mut self, id: usize, header: &str, body: &[u8]) -> Result<()> {
+        let (code, opaque) = (
+            value(header, r#""code""#).parse()?,
+            value(header, r#""opaque""#),
+        );
+        let [topic, queue] = match code {
+            SEND_MESSAGE_V2 => [r#""b""#, r#""e""#],
+            _ => [r#""topic""#, r#""queueId""#],
+        }
+        .map(|key| value(header, key));
+        let queue = self.queues.entry(format!("{topic}/{queue}")).or_default();
+        let mut lag = 0;
+        if code == SEND_MESSAGE_V2 {
+            let size = RECORD_HEAD + body.len() + RECORD_TAIL;
+            let mut record = vec![0; size];
+            record[..4].copy_from_slice(&(size as u32).to_be_bytes());
+            record[RECORD_HEAD..][..body.len()].copy_from_slice(body);
+            self.unwritten.extend_from_slice(&record);
+            if queue.records.len() == KEPT_RECORDS {
+                queue.records.pop_front();
+            }
+            queue.records.push_back(record);
+            queue.max_offset += 1;
+            while let Some((consumer, opaque)) = queue.suspended_pulls.pop() {
+                queue.respond(&mut self.connections[consumer].output, &opaque, 1);
+                self.unflushed.push(consumer);
+            }
+        } else if code == PULL_MESSAGE {
+            lag = queue.max_offset - value(header, r#""queueOffset""#).parse::<usize>()?;
+            if lag == 0 {
+                queue.suspended_pulls.push((id, opaque.to_owned()));
+                return Ok(());
+            }
+        }
+        queue.respond(&mut self.connections[id].output, opaque, lag);
+        Ok(())
+    }
+}
+
+impl FloorQueue {
+    /// Appends a response with the last `count` records.
+    fn respond(&self, out: &mut Vec<u8>, opaque: &str, count: usize) {
+        let end = self.max_offset;
+        let header = format!(
+            r#"{{"code":0,"extFields":{{"offset":"{end}","nextBeginOffset":"{end}"}},"flag":1,"opaque":{opaque}}}"#
+        );
+        let records = self
+            .records
+            .range(self.records.len().saturating_sub(count)..);
+        let length = 4 + header.len() + records.clone().map(Vec::len).sum::<usize>();
+        out.extend_from_slice(&(length as u32).to_be_bytes());
+        out.extend_from_slice(&(header.len() as u32).to_be_bytes());
+        out.extend_from_slice(header.as_bytes());
+        records.for_each(|record| out.extend_from_slice(record));
+    }
+}
+
+/// The bytes that a length field announces, and those behind them.
+fn split_counted(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(u32::from_be_bytes(*length) as usize)
+}
+
+/// The number or string behind a quoted key; empty if there is none.
+fn value<'a>(header: &'a str, key: &str) -> &'a str {
+    let rest = header.split_once(key).map_or("", |(_, rest)| rest);
+    let rest = rest.trim_start_matches([':', '"']);
+    rest.split(['"', ',']).next().unwrap_or_default()
+}
