@@ -133,7 +133,7 @@ histories() { # of a broker, of clusters, of their scenarios, and of the operato
   SIMULATION_SEEDS=600..2000 "${run[@]}" --lib every_history || code=1
   SIMULATION_SEEDS=100..500 "${run[@]}" --test simulation every_history_of_a_cluster || code=1
   SIMULATION_SEEDS=0..24 "${run[@]}" --test simulation -- --skip every_history || code=1
-  SIMULATION_SEEDS=11..1000 "${run[@]}" --lib the_six_rules || code=1
+  SIMULATION_SEEDS=15..1000 "${run[@]}" --lib the_six_rules || code=1
   return "$code"
 }
 

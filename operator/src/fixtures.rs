@@ -126,6 +126,8 @@ pub(crate) struct FakeKubeState {
     pub(crate) no_pods: BTreeMap<String, String>,
     /// The limit of a ResourceQuota on pods.
     pub(crate) max_pods: Option<usize>,
+    /// A claim gets its volume only when its pod exists, as with `WaitForFirstConsumer`.
+    pub(crate) waits_for_first_consumer: bool,
     /// Volumes that outlive their claims and wait for the next ones, by the name of the claim.
     reserved_volumes: BTreeMap<String, String>,
 }
@@ -346,15 +348,21 @@ impl FakeKube {
                         (state.no_pods).insert(key.2.clone(), bad_changes::OVER_QUOTA.to_owned());
                         continue;
                     }
-                    None => state.new_pod(&set, &revision, &name),
+                    None => {
+                        state.bind_volume(&name);
+                        state.new_pod(&set, &revision, &name)
+                    }
                 };
                 state.leave_unscheduled(&name, &mut pod);
                 state.put(self::key("pods", &name), pod);
             }
         }
         for ((plural, _, name), pod) in &state.objects {
-            // A StatefulSet was deleted without them.
-            if plural == "pods" && pod["metadata"]["ownerReferences"] == json!([]) {
+            // A StatefulSet was deleted without them, and no successor has adopted them.
+            if plural == "pods"
+                && pod["metadata"]["ownerReferences"] == json!([])
+                && !(state.objects).contains_key(&key("statefulsets", &split_pod_name(name).0))
+            {
                 keep.insert(name.clone());
             }
         }
@@ -830,7 +838,7 @@ impl FakeKubeState {
             };
         };
         assert!(
-            !plural.starts_with("rocket") || body["spec"].is_null(),
+            !plural.contains("rocket") || body["spec"].is_null(),
             "the operator writes the spec of {plural}/{name}"
         );
         let key = key(plural, name);

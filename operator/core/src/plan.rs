@@ -265,10 +265,18 @@ pub fn desired_pods(cluster: &ValidatedClusterSpec) -> Vec<DesiredPod> {
     pods
 }
 
+/// Whether this pod is a broker that its group is about to lose. It needs no restart, and others
+/// need not wait for it.
+fn is_surplus_member(cluster: &ValidatedClusterSpec, pod: &str) -> bool {
+    names::group_of(pod).is_some()
+        && names::ordinal_of(pod) >= Some(cluster.broker.replicas_per_group)
+}
+
 /// Decides what may be done now.
 pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> ReconcilePlan {
     let mut cluster = cluster.clone();
     let postponed = terminating_claims::postpone_stops(&mut cluster, observed);
+    cluster.broker.restored |= retention::resumes_all_groups(&cluster, observed);
     let pools = pools::recall(&mut cluster, observed);
     let mut guard = rollback::RolloutGuard::recall(&mut cluster, observed);
     security::apply_effective_security(&mut cluster, observed);
@@ -316,7 +324,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         hibernate::stop_all(&mut objects);
     }
     objects.pod_disruption_budgets = disruption_budget::build(&cluster, |name| {
-        (observed.pod(name)).is_some_and(|pod| pod.ignored && !pod.ready)
+        let is_surplus = is_surplus_member(&cluster, name);
+        (observed.pod(name)).map_or(is_surplus, |pod| !pod.ready && (pod.ignored || is_surplus))
     });
     scaling::lost::record(&cluster, observed, &mut objects);
     let claim_updates = retention::apply(&cluster, observed, scaling.released, &mut objects);

@@ -27,6 +27,9 @@ pub const ANNOTATION_RECORD: &str = "rocketcluster.io/record";
 /// The records of a cluster, by the name of their StatefulSet.
 pub type StatefulSetRecords = BTreeMap<String, StatefulSetRecord>;
 
+/// The broker names of each ordered topic.
+pub type TopicPlacements = BTreeMap<String, BTreeSet<String>>;
+
 /// What the next reconcile has to know about the name servers or a broker group.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -47,6 +50,9 @@ pub struct StatefulSetRecord {
     /// Why the broker group takes no new messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) close_reason: Option<BrokerGroupCloseReason>,
+    /// The broker group was created open and without volumes, and no pod was seen ready since.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) awaits_first_start: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failover_stage: FailoverStage,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -104,13 +110,16 @@ impl StatefulSetRecord {
     }
 }
 
-/// The part of a broker group's record that outlives the cluster.
+/// The part of a broker group's record that outlives the cluster. A claim gets it when its group
+/// has run and its own pod has started.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ClaimRecord {
     pub(crate) replicas: i32,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failover_stage: FailoverStage,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_closed: bool,
     /// From the record of the name servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) controllers: Option<i32>,

@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use self::accounts::UserSecretOptions;
 pub use self::patch::{BrokerMetadataEntry, UserAccount};
 use self::patch::{ConsumerGroupPatch, DELETE, MetadataPatch, TopicPatch, UserPatch};
-pub use self::placement::{TopicPlacements, place_ordered_topics};
+pub use self::placement::place_ordered_topics;
 use self::placement::{awaits_all_groups, template};
 use crate::api::{
     CleanupPolicy, ClusterReference, DurationSpec, MessageType, MetadataResourceStatus,

@@ -5,6 +5,7 @@
 
 mod failover;
 mod listeners;
+pub(crate) mod memory;
 mod migration;
 mod pools;
 mod security;
@@ -395,6 +396,7 @@ pub fn validate(
         }
     }
     check_replication_keys(mode, replicas, &broker_config, &mut problems);
+    memory::check(&spec.broker, &broker_config, &mut problems);
     let shutdown_drain_ms = take_shutdown_drain_ms(&mut broker_config, &mut problems);
     check_workloads(spec, &mut problems);
     check_windows(&spec.updates, &mut problems);

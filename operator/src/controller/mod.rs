@@ -11,6 +11,7 @@ pub mod backups;
 pub mod context;
 mod election_watch;
 mod image_checks;
+mod metadata_record;
 mod pod_events;
 mod secrets;
 mod snapshot;

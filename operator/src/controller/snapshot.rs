@@ -1,7 +1,7 @@
 //! Reads everything that decisions need: the cluster's objects in Kubernetes, and the reports of
 //! the processes in its pods.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::io::{Write as _, read_to_string};
 use std::sync::Arc;
@@ -19,10 +19,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::ListParams;
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Resource, ResourceExt};
+use operator_core::api::MAX_REPLICAS_PER_GROUP;
 use operator_core::build::{
     ANNOTATION_IGNORE, ANNOTATION_REBUILD, ANNOTATION_RESTART, CLAIM, ClusterComponent,
-    LABEL_CLUSTER, LABEL_COMPONENT, LABEL_MANAGED_BY, LABEL_ZONE, MANAGED_BY, REBUILD_ACCEPT_LOSS,
-    enforces_auth, listeners_of, password_rotation_of, requires_client_certificates, tls_of,
+    LABEL_CLUSTER, LABEL_COMPONENT, LABEL_MANAGED_BY, LABEL_POD_NAME, LABEL_ZONE, MANAGED_BY,
+    REBUILD_ACCEPT_LOSS, enforces_auth, listeners_of, password_rotation_of,
+    requires_client_certificates, tls_of,
 };
 use operator_core::plan::{
     ObservedClaim, ObservedCluster, ObservedConsole, ObservedPod, PodRestartUrgency, requested_size,
@@ -35,6 +37,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::image_checks::{self, is_image_check};
+use super::metadata_record::{PLACEMENTS, parse_placements};
 use super::strip_managed_fields;
 use super::volumes::FILE_SYSTEM_RESIZE_PENDING;
 use crate::controller::context::ReconcileContext;
@@ -78,6 +81,7 @@ pub(super) struct LiveKubeObjects {
     ingresses: OwnedKubeObjects,
     pods: Vec<Pod>,
     claims: Vec<PersistentVolumeClaim>,
+    topic_placements: Option<String>,
 }
 
 /// The same in a tenth of the memory, for clusters that nobody changes.
@@ -114,9 +118,12 @@ pub(super) async fn read(
     context: &ReconcileContext,
     cluster: &ValidatedClusterSpec,
 ) -> Result<LiveKubeObjects, Error> {
+    let managed = selector(cluster);
+    // A claim begins with the labels of a selector, and the topics' record has only this one.
+    let of_cluster = ListParams::default().labels(&format!("{LABEL_CLUSTER}={}", cluster.name));
     let (
         service_accounts,
-        config_maps,
+        mut config_maps,
         pod_disruption_budgets,
         network_policies,
         services,
@@ -124,19 +131,28 @@ pub(super) async fn read(
         deployments,
         ingresses,
         mut pods,
-        claims,
+        mut claims,
     ) = futures::try_join!(
         metadata::<ServiceAccount>(context, cluster),
-        list::<ConfigMap>(context, cluster),
+        list::<ConfigMap>(context, cluster, &of_cluster),
         metadata::<PodDisruptionBudget>(context, cluster),
         metadata::<NetworkPolicy>(context, cluster),
-        list::<Service>(context, cluster),
-        list::<StatefulSet>(context, cluster),
-        list::<Deployment>(context, cluster),
+        list::<Service>(context, cluster, &managed),
+        list::<StatefulSet>(context, cluster, &managed),
+        list::<Deployment>(context, cluster, &managed),
         metadata::<Ingress>(context, cluster),
-        list::<Pod>(context, cluster),
-        claims(context, cluster),
+        list::<Pod>(context, cluster, &managed),
+        list::<PersistentVolumeClaim>(context, cluster, &of_cluster),
     )?;
+    add_unlabeled_claims(context, cluster, &stateful_sets, &pods, &mut claims).await?;
+    let record =
+        (config_maps.iter()).find(|map| map.name_any() == names::metadata_record(&cluster.name));
+    let topic_placements = record.and_then(|map| map.data.as_ref()?.get(PLACEMENTS).cloned());
+    config_maps.retain(|map| {
+        map.labels()
+            .get(LABEL_MANAGED_BY)
+            .is_some_and(|by| by == MANAGED_BY)
+    });
     context.zones.label(&context.client, &mut pods).await;
     Ok(LiveKubeObjects {
         service_accounts,
@@ -149,23 +165,39 @@ pub(super) async fn read(
         ingresses,
         pods,
         claims,
+        topic_placements,
     })
 }
 
-/// Claims are selected by the cluster alone, because they begin with the labels of a selector.
-async fn claims(
+/// Adds the claims that a person has made for the servers, and that have not got our label yet.
+async fn add_unlabeled_claims(
     context: &ReconcileContext,
     cluster: &ValidatedClusterSpec,
-) -> Result<Vec<PersistentVolumeClaim>, Error> {
+    sets: &[StatefulSet],
+    pods: &[Pod],
+    claims: &mut Vec<PersistentVolumeClaim>,
+) -> Result<(), Error> {
     let api: Api<PersistentVolumeClaim> =
         Api::namespaced(context.client.clone(), &cluster.namespace);
-    let of_cluster = ListParams::default().labels(&format!("{LABEL_CLUSTER}={}", cluster.name));
-    let claims = api.list(&of_cluster).await;
-    let mut claims = claims
-        .during(|| "list persistentvolumeclaims".to_owned())?
-        .items;
-    claims.iter_mut().for_each(strip_managed_fields);
-    Ok(claims)
+    let listed = BTreeSet::from_iter(claims.iter().map(ResourceExt::name_any));
+    let servers = pods
+        .iter()
+        .filter(|pod| pod.labels().contains_key(LABEL_POD_NAME));
+    let wanted = sets.iter().flat_map(|set| {
+        let replicas = set
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.replicas)
+            .unwrap_or(0);
+        (0..replicas.min(MAX_REPLICAS_PER_GROUP))
+            .map(|ordinal| format!("{}-{ordinal}", set.name_any()))
+    });
+    let pods = servers.map(ResourceExt::name_any).chain(wanted);
+    let names = pods.map(|pod| format!("{CLAIM}-{pod}"));
+    for name in BTreeSet::from_iter(names).difference(&listed) {
+        claims.extend(api.get_opt(name).await.during(|| format!("read {name}"))?);
+    }
+    Ok(())
 }
 
 /// A claim with the name of its pod.
@@ -269,6 +301,7 @@ impl LiveKubeObjects {
             listeners: BTreeMap::new(),
             stateful_sets: self.stateful_sets,
             records,
+            topic_placements: parse_placements(self.topic_placements.as_ref()),
             // Events are read later, and only for missing pods.
             events: BTreeMap::new(),
         };
@@ -300,6 +333,7 @@ fn selector(cluster: &ValidatedClusterSpec) -> ListParams {
 async fn list<K>(
     context: &ReconcileContext,
     cluster: &ValidatedClusterSpec,
+    selector: &ListParams,
 ) -> Result<Vec<K>, Error>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
@@ -309,7 +343,7 @@ where
 {
     let api: Api<K> = Api::namespaced(context.client.clone(), &cluster.namespace);
     let found = api
-        .list(&selector(cluster))
+        .list(selector)
         .await
         .during(|| format!("list {}", K::plural(&())))?;
     let mut items = found.items;

@@ -62,8 +62,10 @@ pub(super) async fn label(
     observed: &ObservedCluster,
 ) -> Result<Option<RejectedSpecChange>, Error> {
     let mut refusal = None;
-    let wanted = &cluster.spec.labels;
+    let mut wanted = cluster.spec.labels.clone();
     let keys = Vec::from_iter(wanted.keys().map(String::as_str)).join(",");
+    // A claim that a person has made lacks it.
+    wanted.insert(LABEL_CLUSTER.to_owned(), cluster.name_any());
     let claims = observed.claims.values().filter(|c| !c.is_terminating());
     for meta in claims.map(|claim| &claim.metadata) {
         let before = meta

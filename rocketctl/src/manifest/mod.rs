@@ -227,6 +227,8 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     };
     let mut cluster =
         validate(&cluster, &defaults).map_err(|invalid| ManifestProblems::all(invalid.0))?;
+    // A file from `kubectl get` has one, with which the plan would expect volume claims.
+    cluster.uid = None;
     let mut warnings = Vec::from_iter(cluster.security.warning().map(str::to_owned));
     if !std::mem::take(&mut cluster.listeners).is_empty() {
         let why = "all clients on this computer reach the brokers' own addresses";

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
     ResourceRequirements, SecretEnvSource, SecretVolumeSource, Volume, VolumeMount,
 };
 
-use super::pod::{container_security, default_resources, pod_name};
+use super::pod::{self, container_security, pod_name};
 use super::stateful_set::claim_spec;
 use super::{BACKUP_PORT, CLAIM, DATA_DIR, STORE_DIR, meta, names};
 use crate::api::{ClusterMode, RestoreDrillSpec, SecretReference};
@@ -203,8 +203,8 @@ fn resources(cluster: &ValidatedClusterSpec) -> ResourceRequirements {
         Some(_) => DRILL_MEMORY_LIMIT_MIB,
         None => MEMORY_LIMIT_MIB,
     };
-    (backup.and_then(|backup| backup.resources.clone()))
-        .unwrap_or_else(|| default_resources("20m", "64Mi", limit))
+    let given = backup.and_then(|backup| backup.resources.as_ref());
+    pod::resources(given, "20m", "64Mi", limit)
 }
 
 /// `secret`: the name of the Secret for the object store, and that of its volume.

@@ -42,10 +42,7 @@ fn deployment(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) ->
         image: &cluster.broker.tools_image,
         ports: &[(PORT_NAME, CONSOLE_PORT)],
         grace_seconds: GRACE_SECONDS,
-        resources: console
-            .resources
-            .clone()
-            .unwrap_or_else(|| pod::default_resources("10m", "32Mi", MEMORY_LIMIT_MIB)),
+        resources: pod::resources(console.resources.as_ref(), "10m", "32Mi", MEMORY_LIMIT_MIB),
         overrides: &console.pod,
     });
     Deployment {

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::pod::{container_security, default_resources};
+use super::pod::{self, container_security};
 use super::{LABEL_COMPONENT, LABEL_GROUP, config_hash, meta, names};
 use crate::api::PodOverrides;
 use crate::record::{RevertibleSettings, is_tool};
@@ -116,7 +116,7 @@ fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) 
         .iter()
         .chain(like.init_containers.iter().flatten());
     let tools = others.find(|container| is_tool(container, &cluster.broker.tools_image));
-    let mut resources = default_resources("10m", "32Mi", MEMORY_LIMIT_MIB);
+    let mut resources = pod::resources(None, "10m", "32Mi", MEMORY_LIMIT_MIB);
     // Users cannot set the resources of this pod, and their ResourceQuota may want a CPU limit.
     let limits = resources.limits.get_or_insert_default();
     limits.insert("cpu".to_owned(), Quantity("500m".to_owned()));

@@ -19,7 +19,7 @@ use super::{
     names, security, selector,
 };
 use crate::api::{self, AntiAffinity, ClusterMode, ZoneSpread};
-use crate::validate::ValidatedClusterSpec;
+use crate::validate::{ValidatedClusterSpec, size_bytes};
 
 /// Time limit for a start in seconds. After a crash, a large log has to be read again.
 const STARTUP_SECONDS: i32 = 3_600;
@@ -101,22 +101,34 @@ fn non_empty(map: BTreeMap<String, String>) -> Option<BTreeMap<String, String>> 
     Some(map).filter(|map| !map.is_empty())
 }
 
-/// The resources of a container for which the spec has none. There is no CPU limit, because
-/// throttling delays heartbeats and elections.
-pub(super) fn default_resources(
+/// The resources of a container: those that are `given`, with these defaults for the rest. There is
+/// no default CPU limit, because throttling delays heartbeats and elections.
+pub(super) fn resources(
+    given: Option<&ResourceRequirements>,
     cpu: &str,
     memory: &str,
     memory_limit_mib: u64,
 ) -> ResourceRequirements {
-    let limit = Quantity(format!("{memory_limit_mib}Mi"));
-    ResourceRequirements {
-        limits: Some(BTreeMap::from([("memory".to_owned(), limit)])),
-        requests: Some(BTreeMap::from([
-            ("cpu".to_owned(), Quantity(cpu.to_owned())),
-            ("memory".to_owned(), Quantity(memory.to_owned())),
-        ])),
-        ..ResourceRequirements::default()
+    let mut resources = given.cloned().unwrap_or_default();
+    let limits = resources.limits.get_or_insert_default();
+    for (name, default) in [("cpu", cpu), ("memory", memory)] {
+        // Kubernetes takes a limit as the request.
+        if !limits.contains_key(name) {
+            let requests = resources.requests.get_or_insert_default();
+            requests
+                .entry(name.to_owned())
+                .or_insert_with(|| Quantity(default.to_owned()));
+        }
     }
+    let request = resources.requests.iter().find_map(|all| all.get("memory"));
+    let larger = request.filter(|request| {
+        size_bytes(&request.0).is_none_or(|bytes| bytes > u128::from(memory_limit_mib) << 20)
+    });
+    let limit = larger
+        .cloned()
+        .unwrap_or_else(|| Quantity(format!("{memory_limit_mib}Mi")));
+    limits.entry("memory".to_owned()).or_insert(limit);
+    resources
 }
 
 fn container(pod: &PodTemplateParams<'_>) -> Container {

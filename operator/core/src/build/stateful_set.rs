@@ -18,7 +18,7 @@ use super::{
     meta, names, pod, replication_port, security, selector,
 };
 use crate::api::{StorageSpec, VolumeRetentionPolicy};
-use crate::validate::ValidatedClusterSpec;
+use crate::validate::{ValidatedClusterSpec, memory};
 
 /// Seconds that a name server has for its stop; it only closes connections.
 const NAME_SERVER_GRACE_SECONDS: i64 = 30;
@@ -26,20 +26,6 @@ const NAME_SERVER_GRACE_SECONDS: i64 = 30;
 /// `shutdownDrainMs`.
 const BROKER_GRACE_EXTRA_SECONDS: i64 = 10;
 const NAME_SERVER_MEMORY_LIMIT_MIB: u64 = 512;
-const MIN_BROKER_MEMORY_LIMIT_MIB: u64 = 1_024;
-/// A server's memory budget is a quarter of its limit (`docs/memory.md`).
-const MEMORY_LIMIT_PER_BUDGET: u64 = 4;
-
-/// The default limit, which also has room for a budget and a ring buffer that the user has set.
-fn broker_memory_limit_mib(cluster: &ValidatedClusterSpec) -> u64 {
-    let mib = |key: &str| {
-        let bytes = cluster.broker.config.get(key);
-        let bytes: Option<u64> = bytes.and_then(|bytes| bytes.trim().parse().ok());
-        bytes.unwrap_or(0).div_ceil(1 << 20)
-    };
-    let largest = mib("memoryBudgetBytes").max(mib("tailRingBytes"));
-    (largest * MEMORY_LIMIT_PER_BUDGET).max(MIN_BROKER_MEMORY_LIMIT_MIB)
-}
 
 /// The grace period of a broker's pod.
 fn broker_grace_seconds(cluster: &ValidatedClusterSpec) -> i64 {
@@ -73,10 +59,12 @@ pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
         image: &spec.image,
         ports: &ports,
         grace_seconds: NAME_SERVER_GRACE_SECONDS,
-        resources: spec
-            .resources
-            .clone()
-            .unwrap_or_else(|| pod::default_resources("50m", "32Mi", NAME_SERVER_MEMORY_LIMIT_MIB)),
+        resources: pod::resources(
+            spec.resources.as_ref(),
+            "50m",
+            "32Mi",
+            NAME_SERVER_MEMORY_LIMIT_MIB,
+        ),
         overrides: &spec.pod,
     });
     stateful_set(
@@ -109,9 +97,12 @@ pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet 
         image: &spec.image,
         ports: &ports,
         grace_seconds: broker_grace_seconds(cluster),
-        resources: resources.cloned().unwrap_or_else(|| {
-            pod::default_resources("100m", "128Mi", broker_memory_limit_mib(cluster))
-        }),
+        resources: pod::resources(
+            resources,
+            "100m",
+            "128Mi",
+            memory::default_limit_mib(&spec.config),
+        ),
         overrides: &pool.pod_settings.placement.applied_to(&spec.pod),
     });
     stateful_set(

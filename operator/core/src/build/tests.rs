@@ -970,6 +970,13 @@ fn every_container_has_what_a_quota_asks_for() {
 }
 
 #[test]
+fn a_default_request_never_exceeds_a_limit_of_the_user() {
+    let resources = json!({"limits": {"cpu": "50m", "memory": "100Mi"}});
+    let pod = &pod_specs(json!({"mode": "single-master", "broker": {"resources": resources}}))[1];
+    assert_eq!(json!(pod.containers[0].resources), resources);
+}
+
+#[test]
 fn the_default_memory_limit_of_a_broker_fits_its_budget() {
     for (broker, expected) in [
         (json!({}), json!("1024Mi")),
@@ -987,7 +994,11 @@ fn the_default_memory_limit_of_a_broker_fits_its_budget() {
         ),
         (
             json!({"resources": {"requests": {"memory": "2Gi"}}}),
-            Value::Null,
+            json!("2Gi"),
+        ),
+        (
+            json!({"resources": {"requests": {"cpu": "1"}}}),
+            json!("1024Mi"),
         ),
     ] {
         let pod = &pod_specs(json!({"mode": "single-master", "broker": broker}))[1];

@@ -255,10 +255,17 @@ impl<'a> SafetyGate<'a> {
                 "delete these topics, or add the group to the spec again",
             );
         }
+        let lost = (self.observed.topic_placements.iter())
+            .filter(|(name, groups)| {
+                groups.contains(&self.name(group)) && !own.topics.contains_key(*name)
+            })
+            .map(|(name, _)| name.clone())
+            .filter(|name| !self.cluster.broker.rebalance_topics.contains(name));
         let pinned: Vec<String> = (own.topics.iter())
             .filter(|(_, topic)| topic.write_queues > 0)
             .filter(|(name, _)| has_pinned_keys(self.cluster, self.inventories(), name))
             .map(|(name, _)| name.clone())
+            .chain(lost)
             .collect();
         if pinned.is_empty() {
             return Ok(());

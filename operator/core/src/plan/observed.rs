@@ -17,7 +17,7 @@ use super::image_check::ObservedImageCheck;
 use super::scaling::BrokerMetadataInventory;
 use crate::build::{ClusterComponent, LABEL_COMPONENT, LABEL_GROUP};
 use crate::names;
-use crate::record::{ClaimRecord, StatefulSetRecord, StatefulSetRecords};
+use crate::record::{ClaimRecord, StatefulSetRecord, StatefulSetRecords, TopicPlacements};
 use crate::validate::{PasswordRotation, ValidatedTlsSpec};
 
 /// What the operator has observed of a cluster.
@@ -31,6 +31,9 @@ pub struct ObservedCluster {
     pub stateful_sets: Vec<StatefulSet>,
     /// What the last plan has recorded, also about StatefulSets that somebody has deleted.
     pub records: StatefulSetRecords,
+    /// Where the controller of topics has placed the ordered ones. A group with an empty volume
+    /// lacks them for a moment.
+    pub topic_placements: TopicPlacements,
     pub pods: Vec<ObservedPod>,
     /// The pods that check images, by name.
     pub image_checks: BTreeMap<String, ObservedImageCheck>,
@@ -159,9 +162,18 @@ impl ObservedCluster {
     /// for the end of this pod. Kubernetes does not wait for a pod without a node.
     pub(super) fn claim_holder(&self, pod: &str) -> Option<(&ObservedPod, &str)> {
         let claim = self.claims.get(pod).filter(|c| c.is_terminating())?;
-        let is_placed = |pod: &&ObservedPod| pod.node.is_some() || pod.ip.is_some();
-        let pod = self.pod(pod).filter(|pod| !pod.terminating);
-        pod.filter(is_placed).zip(claim.volume.as_deref())
+        let pod = self
+            .pod(pod)
+            .filter(|pod| !pod.terminating && pod.is_scheduled());
+        pod.zip(claim.volume.as_deref())
+    }
+
+    /// Whether a broker has started on the volume of this pod since it was last released.
+    pub(super) fn has_used_volume(&self, pod: &str) -> bool {
+        self.claims.get(pod).is_some_and(|claim| {
+            ClaimRecord::read(&claim.metadata).is_some()
+                || self.pod(pod).is_some_and(ObservedPod::is_scheduled)
+        })
     }
 
     /// Numbers of the broker groups that exist. A StatefulSet that is being made again is missing
@@ -265,6 +277,10 @@ const VOLUME_OUT_OF_REACH: [&str; 4] = [
 ];
 
 impl ObservedPod {
+    pub(super) fn is_scheduled(&self) -> bool {
+        self.node.is_some() || self.ip.is_some()
+    }
+
     /// Its entry for this listener, if it has the ports of one with that name.
     pub fn listener(&self, name: &str) -> Option<&ExternalListener> {
         self.listeners.iter().find(|own| own.name == name)

@@ -200,15 +200,19 @@ pub(super) fn apply(
         let close_reason = group.and_then(|group| cluster.broker.closed.get(&group));
         let is_released = is_removed || close_reason == Some(&BrokerGroupCloseReason::New);
         let replicas = objects.records.get(&name).map_or(0, |own| own.replicas);
-        let record =
-            (group.filter(|group| !is_released && has_run(observed, &name, *group))).map(|group| {
-                ClaimRecord {
-                    replicas,
-                    failover_stage: cluster.failover.stage(group),
-                    controllers: cluster.failover.controllers,
-                }
-            });
+        let has_run = group.is_some_and(|group| has_run(observed, &name, group));
+        if let Some(own) = objects.records.get_mut(&name).filter(|_| group.is_some()) {
+            own.awaits_first_start =
+                !has_run && close_reason.is_none() && awaits_first_start(cluster, observed, &name);
+        }
+        let record = (group.filter(|_| !is_released && has_run)).map(|group| ClaimRecord {
+            replicas,
+            failover_stage: cluster.failover.stage(group),
+            is_closed: close_reason.is_some(),
+            controllers: cluster.failover.controllers,
+        });
         for (pod, claim) in observed.claims_of(&name) {
+            let record = record.filter(|_| observed.has_used_volume(pod));
             let goes_with_pod = storage.when_scaled == VolumeRetentionPolicy::Delete
                 && names::ordinal_of(pod) >= Some(replicas)
                 && (observed.pod(pod).is_some() || claim.is_owned_by("Pod"));
@@ -237,6 +241,44 @@ fn has_run(observed: &ObservedCluster, stateful_set: &str, group: i32) -> bool {
     let mut claims = observed.claims_of(stateful_set);
     claims.any(|(_, claim)| ClaimRecord::read(&claim.metadata).is_some())
         || (observed.pods.iter()).any(|pod| pod.ready && names::group_of(&pod.name) == Some(group))
+}
+
+fn awaits_first_start(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    stateful_set: &str,
+) -> bool {
+    match observed.records.get(stateful_set) {
+        Some(record) => record.awaits_first_start,
+        // A local cluster has no uid, and no claims that would tell about its stores.
+        None => cluster.uid.is_some() && observed.all_claims_of(stateful_set).next().is_none(),
+    }
+}
+
+/// Whether a group has never had a volume, and gets no messages from a backup either.
+pub(super) fn has_never_started(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: i32,
+) -> bool {
+    let name = names::broker_group(&cluster.name, group);
+    cluster.broker.restore.is_none()
+        && awaits_first_start(cluster, observed, &name)
+        && (observed.all_claims_of(&name)).all(|(_, claim)| claim.volume.is_none())
+        && !(observed.pods.iter())
+            .any(|pod| names::is_pod_of(&pod.name, &name) && pod.is_scheduled())
+}
+
+/// Whether the cluster is applied again, and all its groups have kept volumes.
+pub(super) fn resumes_all_groups(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> bool {
+    (cluster.broker.desired_groups.iter()).all(|group| {
+        observed
+            .claim_record(&names::broker_group(&cluster.name, *group))
+            .is_some()
+    })
 }
 
 /// Unread messages are lost both with a StatefulSet that is left out and with the wrong policy.

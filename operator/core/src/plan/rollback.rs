@@ -16,7 +16,7 @@ use kube::ResourceExt as _;
 
 use super::{
     DesiredPod, ObservedCluster, ObservedPod, RefusalReason, RejectedSpecChange,
-    RollingRestartPlan, desired_pods, send_check, target_revision,
+    RollingRestartPlan, desired_pods, is_surplus_member, send_check, target_revision,
 };
 use crate::build::{
     ClusterComponent, DesiredKubeObjects, LABEL_COMPONENT, build, config_hash, start_check_pod,
@@ -587,7 +587,9 @@ impl<'a> ComponentState<'a> {
 
     fn pods(&self) -> Vec<DesiredPod> {
         let mut pods = desired_pods(self.cluster);
-        pods.retain(|wanted| wanted.component == self.component);
+        pods.retain(|wanted| {
+            wanted.component == self.component && !is_surplus_member(self.cluster, &wanted.pod)
+        });
         pods
     }
 

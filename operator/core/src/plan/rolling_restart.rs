@@ -21,8 +21,8 @@ use super::group::ObservedBrokerGroup;
 use super::parallel_restart::{self, RestartCanaryStatus, RestartCandidate};
 use super::{
     DesiredPod, ObservedCluster, ObservedPod, OutdatedPod, PodAvailability, PodRestart,
-    PodRestartUrgency, UnhealthyPod, WaitReason, Waits, check_healthy, desired_pods, outdated,
-    pools, revision_pending_message, stale_address, target_revision,
+    PodRestartUrgency, UnhealthyPod, WaitReason, Waits, check_healthy, desired_pods,
+    is_surplus_member, outdated, pools, revision_pending_message, stale_address, target_revision,
 };
 use crate::api::BrokerStatusRole;
 use crate::build::{ClusterComponent, DesiredKubeObjects, configured_role};
@@ -48,6 +48,8 @@ enum PodRestartState {
     Forced(PodRestart),
     /// It restarts when it is its turn.
     Due(PodRestart),
+    /// It is due, but ignored, and other pods come first.
+    Deferred,
 }
 
 struct ClassifiedPod<'a> {
@@ -122,8 +124,7 @@ impl ClassifiedPod<'_> {
     }
 }
 
-/// All pods that take part in a rolling restart, in order, and the state of the groups. Brokers
-/// that will be removed are left out: they need no restart, and others need not wait for them.
+/// All pods that take part in a rolling restart, in order, and the state of the groups.
 fn restart_order(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -133,10 +134,7 @@ fn restart_order(
         .collect();
     let mut pods: Vec<DesiredPod> = desired_pods(cluster)
         .into_iter()
-        .filter(|w| {
-            w.component == ClusterComponent::NameServer
-                || w.ordinal < cluster.broker.replicas_per_group
-        })
+        .filter(|w| !is_surplus_member(cluster, &w.pod))
         .collect();
     // A stable sort, so that the rest of the order is kept: name servers, then group by group.
     pods.sort_by_cached_key(|w| {
@@ -339,7 +337,7 @@ pub(super) fn plan_rolling_restart(
     if pods.iter().any(comes_first) {
         for own in &mut pods {
             if own.restarts_last() && matches!(own.state, PodRestartState::Due(_)) {
-                own.state = PodRestartState::UpToDate;
+                own.state = PodRestartState::Deferred;
             }
         }
     }

@@ -27,6 +27,7 @@ use protocol::body::{TopicConfig, UnreadMessages};
 
 use self::lost::{LostBrokerGroupEntry, MIN_ABSENCE_SECONDS};
 use super::gate::{GatedStep, SafetyGate, StepBlocker, StepRisk, may_take_messages};
+use super::group::ObservedBrokerGroup;
 use super::{ObservedCluster, parallel_restart, retention};
 use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, ScaleInSpec, ScaleInStep};
 use crate::names;
@@ -251,22 +252,34 @@ pub(super) fn scale(
     let running: BTreeSet<i32> = observed.groups().collect();
     let is_kept = |group: i32| retention::has_unreleased_claim(cluster, observed, group);
     let is_new_cluster = running.is_empty() && !all.iter().copied().any(is_kept);
+    let has_no_own_messages = |group: i32| match &cluster.broker.migration {
+        // Once it has caught up, it may have the only copy.
+        Some(_) => {
+            let record = observed.group_record(&cluster.name, group);
+            cluster.broker.follows_source(group) && record.is_some_and(|own| own.awaits_first_start)
+        }
+        None => retention::has_never_started(cluster, observed, group),
+    };
     let close_reason = |group: i32| {
         let recorded = recorded_close_reason(cluster, observed, group);
-        if running.contains(&group) {
-            recorded
+        if !wanted.contains(&group) && has_no_own_messages(group) {
+            Some(BrokerGroupCloseReason::New)
+        } else if running.contains(&group) {
+            recorded.filter(|_| has_own_groups || !wanted.contains(&group))
         } else if wanted.contains(&group) && (is_new_cluster || !has_own_groups) {
             // All groups begin at the same time, and there is nothing to copy.
             None
         } else if recorded == Some(BrokerGroupCloseReason::New) || !is_kept(group) {
             Some(BrokerGroupCloseReason::New)
         } else {
-            // With its record, or in a cluster that is applied again, it goes on as it was. But one
-            // without a record that starts only to be drained takes no messages, and has not passed the checks of one
-            // that is leaving.
-            let is_known = observed.group_record(&cluster.name, group).is_some()
-                || running.is_empty() && wanted.contains(&group);
-            let joins = !is_known || recorded.is_some();
+            // It goes on as it was. A closed one has to pass the checks of a leaving group again.
+            let name = names::broker_group(&cluster.name, group);
+            let was_closed = (observed
+                .records
+                .contains_key(&name)
+                .then_some(recorded.is_some()))
+            .or_else(|| Some(observed.claim_record(&name)?.is_closed));
+            let joins = was_closed.unwrap_or(!running.is_empty() || !wanted.contains(&group));
             joins.then_some(BrokerGroupCloseReason::Joining)
         }
     };
@@ -274,10 +287,11 @@ pub(super) fn scale(
         .iter()
         .filter_map(|group| Some((*group, close_reason(*group)?)));
     cluster.broker.closed = closed.collect();
-    if !acts || !has_own_groups {
+    if !acts {
         return ScalingPlan::default();
     }
-    let leaving = next_to_leave(cluster, observed);
+    let leaving = next_to_leave(cluster, observed)
+        .filter(|group| has_own_groups || cluster.broker.closed.contains_key(group));
     let mut decides = ScalingPlanner {
         known: masters(cluster, observed),
         cluster,
@@ -285,9 +299,11 @@ pub(super) fn scale(
         wanted,
         scaling: ScalingPlan::default(),
     };
-    decides.reopen_groups();
-    decides.join();
-    decides.rebalance();
+    if has_own_groups {
+        decides.reopen_groups();
+        decides.join();
+        decides.rebalance();
+    }
     if let Some(group) = leaving {
         decides.leave(group);
     }
@@ -364,11 +380,20 @@ impl ScalingPlanner<'_> {
         Ok(all)
     }
 
+    /// Whether the user ignores the master of a group, or most of the brokers that elect it.
     fn is_declared_lost(&self, group: i32) -> bool {
-        self.observed
-            .pods
-            .iter()
-            .any(|pod| pod.ignored && names::group_of(&pod.name) == Some(group))
+        let is_ignored = |ordinal: i32| {
+            let pod = names::broker_pod(&self.cluster.name, group, ordinal);
+            self.observed.pod(&pod).is_some_and(|pod| pod.ignored)
+        };
+        if !self.cluster.elects_master(group) {
+            return is_ignored(0);
+        }
+        let ignored: i32 = (0..MAX_REPLICAS_PER_GROUP)
+            .map(is_ignored)
+            .map(i32::from)
+            .sum();
+        ignored > self.cluster.broker.replicas(group) / 2
     }
 
     /// Groups that are wanted again take messages again.
@@ -415,7 +440,12 @@ impl ScalingPlanner<'_> {
     /// messages.
     fn open(&mut self, group: i32) {
         let is_new = self.cluster.broker.closed.get(&group) == Some(&BrokerGroupCloseReason::New);
-        if is_new || retention::has_released_claim(self.cluster, self.observed, group) {
+        if is_new && ObservedBrokerGroup::observe(self.cluster, self.observed, group).lacks_copies {
+            self.wait(format!(
+                "{} takes messages when it has a slave",
+                self.name(group)
+            ));
+        } else if is_new || retention::has_released_claim(self.cluster, self.observed, group) {
             (self.cluster.broker.closed).insert(group, BrokerGroupCloseReason::Joining);
             self.wait(format!("{} is being opened", self.name(group)));
         } else {

@@ -50,6 +50,9 @@ fn nothing_is_restarted_when_all_is_well_or_nothing_is_there() {
         Some("demo-namesrv-1 is being created")
     );
     let mut built = build(&cluster);
+    for (name, record) in &mut built.records {
+        record.awaits_first_start = name.contains("-broker-");
+    }
     built.write_records();
     assert_eq!(nothing.objects, built);
 }

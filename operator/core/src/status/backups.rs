@@ -38,6 +38,10 @@ pub(super) fn overdue(observed: &ObservedCluster) -> Option<(&'static str, Strin
     (!all.is_empty()).then(|| ("BackupsFail", list(&all)))
 }
 
+fn was_restored(cluster: &ValidatedClusterSpec, previous: Option<&RocketClusterStatus>) -> bool {
+    cluster.broker.restored || previous.is_some_and(|status| status.restored)
+}
+
 /// Whether the first broker of each group has been ready. It has what was restored; the others copy
 /// it.
 pub(super) fn has_begun(
@@ -48,8 +52,7 @@ pub(super) fn has_begun(
     let mut first = (cluster.broker.groups.keys()).map(|g| names::broker_pod(&cluster.name, *g, 0));
     let is_ready = |pod: String| brokers.iter().any(|row| row.pod == pod && row.ready);
     cluster.broker.restore.is_some()
-        && (previous.is_some_and(|status| status.restored)
-            || !brokers.is_empty() && first.all(is_ready))
+        && (was_restored(cluster, previous) || !brokers.is_empty() && first.all(is_ready))
 }
 
 /// When a broker was last filled from a backup. Sidecars report that. A cluster with
@@ -61,9 +64,8 @@ pub(super) fn restored_at(
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> Option<Time> {
-    let begins_now = has_begun
-        && !cluster.broker.restores_when_empty()
-        && !previous.is_some_and(|status| status.restored);
+    let begins_now =
+        has_begun && !cluster.broker.restores_when_empty() && !was_restored(cluster, previous);
     reports(observed)
         .filter_map(|(_, report)| time_of(report.restored_at?))
         .chain(previous.and_then(|status| status.restored_at.clone()))

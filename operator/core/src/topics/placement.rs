@@ -4,13 +4,9 @@
 //! that came later, and must return to one that has lost its volume. The brokers cannot tell these
 //! two apart, so the groups are recorded, before the topic is created on them.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::{BrokerGroupMetadata, BrokerMetadataEntry, DesiredMetadata, owners};
 use crate::plan::scaling::TopicSummary;
-
-/// The broker names of each ordered topic.
-pub type TopicPlacements = BTreeMap<String, BTreeSet<String>>;
+use crate::record::TopicPlacements;
 
 /// Brings `placements` up to date, and tells each broker group which ordered topics belong there.
 /// `brokers` are all groups, with their rows for `declarations` and `placements`. `rebalanced` are

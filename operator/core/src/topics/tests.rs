@@ -260,7 +260,7 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
             broker.placed.clear();
             broker.without.clear();
         }
-        place_ordered_topics(&mut TopicPlacements::new(), &declared, brokers, rebalanced);
+        place_ordered_topics(&mut BTreeMap::new(), &declared, brokers, rebalanced);
     };
     pin(&mut brokers, &[]);
     let now = |brokers: &[BrokerGroupMetadata]| {

@@ -723,3 +723,27 @@ fn both_refuse_fields_that_exclude_each_other() {
         assert_ne!(problems(&cluster), "");
     }
 }
+
+#[test]
+fn a_memory_limit_must_have_room_for_the_budget() {
+    let limit = |size: &str| json!({"limits": {"memory": size}});
+    let broker = json!({
+        "config": {"memoryBudgetBytes": 1 << 30}, "resources": limit("1Gi"), "groups": 1,
+        "pools": [{"name": "a"},
+            {"name": "b", "firstGroup": 1, "groups": 1, "resources": limit("2Gi")},
+            {"name": "c", "firstGroup": 2, "groups": 1, "resources": limit("512Mi")}],
+    });
+    let object =
+        json!({"metadata": {"name": "demo"}, "spec": {"mode": "multi-master", "broker": broker}});
+    let invalid = validate(
+        &serde_json::from_value(object).unwrap(),
+        &OperatorDefaults::default(),
+    );
+    let message = invalid.unwrap_err().to_string();
+    let names = |path: &str| message.contains(&format!("{path}.resources.limits.memory"));
+    assert_eq!(
+        ["broker", "pools[1]", "pools[2]"].map(names),
+        [true, false, true],
+        "{message}"
+    );
+}

@@ -272,6 +272,10 @@ async fn a_scale_in_goes_on_with_its_unread_messages_when_the_cluster_is_applied
         assert_eq!(volumes_of(&fake, 1), volumes, "{rounds} {last}");
 
         fake.user_applies("demo", one.clone());
+        if rounds == 0 {
+            // It was open, and closes only when its master has told that it has no ordered topics.
+            reconcile_times(&fake, &context, 3).await;
+        }
         for _ in 0..8 {
             reconcile_times(&fake, &context, 1).await;
             assert!(!fake.state().takes_sends("demo-broker-1"));

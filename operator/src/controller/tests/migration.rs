@@ -175,3 +175,17 @@ async fn nothing_is_taken_over_while_anything_is_missing_and_it_can_be_called_of
         "MigrationNotFinished"
     );
 }
+
+#[tokio::test]
+async fn only_a_group_that_was_never_ready_can_be_removed() {
+    let fake = following().await;
+    fake.state().no_pods = [("demo-broker-2".to_owned(), "no room".to_owned())].into();
+    for (groups, expected) in [(3, 3), (1, 2), (2, 2)] {
+        let mut asked = spec(&[]);
+        asked["broker"]["groups"] = json!(groups);
+        fake.user_applies("demo", asked);
+        rounds(&fake, 6).await;
+        assert_eq!(fake.names("statefulsets").len(), 1 + expected);
+    }
+    assert_eq!(condition(&fake, "demo", "Ready").1, "Following");
+}

@@ -2,13 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::ResourceExt;
-use kube::api::ListParams;
 use kube::runtime::events::EventType;
 use operator_core::api::RocketCluster;
-use operator_core::build::LABEL_CLUSTER;
-use operator_core::names;
 use operator_core::topics::tenants::TenantClaims;
 use operator_core::topics::{
     DesiredMetadata, MetadataResourceKind, PlannedMetadataDeletion, accounts,
@@ -19,8 +15,9 @@ use super::{
     KubeMetadataResource, ListedMetadataResources, MetadataReconcileContext, list_resources,
 };
 use crate::controller::context::ReconcileContext;
-use crate::controller::{api, reference};
-use crate::error::{Error, KubeResultExt};
+use crate::controller::metadata_record::first_claims;
+use crate::controller::reference;
+use crate::error::Error;
 
 /// The deletions that new lists from the API server confirm: that of the cluster's namespace, and
 /// that of the tenant who claims the name. `known` are the objects from which they were planned; a
@@ -77,19 +74,13 @@ pub(super) async fn has_kept_volumes(
     context: &ReconcileContext,
     cluster: &RocketCluster,
 ) -> Result<bool, Error> {
-    let api = api::<PersistentVolumeClaim>(context, cluster.namespace().as_deref());
-    let of_cluster = format!("{LABEL_CLUSTER}={}", cluster.name_any());
-    let claims = api
-        .list_metadata(&ListParams::default().labels(&of_cluster))
-        .await;
-    let claims = claims.during(|| "list persistentvolumeclaims".to_owned())?;
+    let claims = first_claims(context, cluster).await?;
     let is_removed = |group: i32| {
         let name = cluster.spec.broker.group_name(group);
         let mut groups = cluster.status.iter().flat_map(|s| &s.broker_groups);
         groups.all(|row| row.name != name)
     };
-    Ok((claims.items.iter())
-        .any(|claim| names::group_of(&claim.name_any()).is_some_and(is_removed)))
+    Ok(claims.into_keys().any(is_removed))
 }
 
 /// Deletes what lost its object: in the brokers first, because a broker that still has a topic

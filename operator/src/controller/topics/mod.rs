@@ -10,7 +10,6 @@
 mod cache;
 mod deletion;
 mod pass;
-mod record;
 mod users;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

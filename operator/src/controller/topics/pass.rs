@@ -22,12 +22,12 @@ use tokio::time::Instant;
 
 use super::cache::MetadataSetKey;
 use super::deletion;
-use super::record::MetadataRecord;
 use super::users::{UserAccounts, note_problem};
 use super::{
     EMPTY_RESYNC_INTERVAL, INITIAL_USER_RESYNC_INTERVAL, KubeMetadataResource,
     MetadataReconcileContext, masters, objects, report_blocked, set_key, write_statuses,
 };
+use crate::controller::metadata_record::MetadataRecord;
 use crate::controller::status::now;
 use crate::controller::{REQUEUE_INTERVAL, RESYNC_INTERVAL, STALLED_REQUEUE_INTERVAL};
 use crate::error::Error;
@@ -269,6 +269,11 @@ impl<'a> MetadataPass<'a> {
         let mut plan = topics::plan(kind, &declared, &brokers, &recorded.notes);
         recorded.notes = plan.notes;
         record.of(kind).extend(recorded);
+        if kind == MetadataResourceKind::Topic {
+            record
+                .follow_volumes(context, cluster, scope.is_none())
+                .await?;
+        }
         record.write(context, cluster).await?;
         let failures = apply_changes(
             &*shared.brokers,

@@ -38,11 +38,7 @@ impl SafetyGate<'_> {
         let mut slaves = slaves.iter().flat_map(|own| own.brokers.iter().skip(1));
         if let Some(slave) = slaves.find(|own| {
             own.in_sync == Some(false)
-                && self
-                    .observed
-                    .claims
-                    .get(&own.pod)
-                    .is_some_and(|claim| claim.volume.is_some())
+                && self.observed.has_used_volume(&own.pod)
                 && !self.observed.pod(&own.pod).is_some_and(|pod| pod.ignored)
         }) {
             return StepRisk::LastCopy.waits(format!(

@@ -1,10 +1,9 @@
 //! Accidents that were seen on a real Kubernetes, and other ways to the same states. The rules and
 //! remedies of the seeded histories decide about them.
 
-use operator_core::build::{ANNOTATION_IGNORE, ANNOTATION_RESTART};
+use operator_core::build::ANNOTATION_RESTART;
 use operator_core::upgrade_queue::ANNOTATION_UPDATE_TO;
 
-use super::events::HistoryEvent::LimitPods;
 use super::events::UPDATE_INTERRUPTIONS;
 use super::*;
 
@@ -81,7 +80,7 @@ fn a_group_that_a_quota_has_kept_from_running_goes_at_once() {
                 history.edit_spec("broker.groups", json!(groups));
                 history.come_to_rest().await?;
             }
-            history.happen(LimitPods).await?;
+            history.limit_pods(0);
             history.change("broker.groups", json!(3)).await?;
             history.edit_spec("broker.groups", json!(1));
             history.edit_spec("broker.pod.annotations", json!({"a": "b"}));
@@ -102,7 +101,7 @@ fn members_that_a_quota_has_kept_from_running_go_at_once() {
         ("dledger", json!({})),
     ] {
         play(mode, patch, async |history| {
-            history.happen(LimitPods).await?;
+            history.limit_pods(0);
             history.change("broker.replicasPerGroup", json!(5)).await?;
             history
                 .change("broker.replicasPerGroup", Value::Null)
@@ -120,7 +119,7 @@ fn a_group_that_never_opened_goes_when_the_number_is_left_out() {
         "multi-master",
         json!({"broker": {"groups": 2}}),
         async |history| {
-            history.happen(LimitPods).await?;
+            history.limit_pods(0);
             history.change("broker.groups", json!(3)).await?;
             history.change("broker.groups", Value::Null).await?;
             assert!(history.fake.get("statefulsets", "demo-broker-2").is_none());
@@ -137,7 +136,7 @@ fn a_group_with_unread_messages_is_drained_although_it_is_not_open() {
         async |history| {
             history.add_backlog();
             history.delete("statefulsets", "demo-broker-1");
-            history.limit_pods();
+            history.limit_pods(0);
             history.wait().await?;
             history.change("broker.groups", json!(1)).await
         },
@@ -395,7 +394,7 @@ fn a_group_that_is_added_while_nothing_runs_gets_the_topics() {
     for is_begun in [false, true] {
         play("multi-master", json!({}), async |history| {
             if is_begun {
-                history.limit_pods();
+                history.limit_pods(0);
                 history.change("broker.groups", json!(2)).await?;
             }
             let mut spec = history.spec();
@@ -441,9 +440,7 @@ fn an_ignored_pod_restarts_last_and_causes_no_rollback() {
     for (mode, replicas) in [("2m-2s-async", 3), ("dledger", 5)] {
         let patch = json!({"broker": {"replicasPerGroup": replicas}});
         play(mode, patch, async |history| {
-            history.fake.lose_node_of(&["demo-broker-0-2"]);
-            history.step(STEP_TIME).await?;
-            annotate(&history.fake, "demo-broker-0-2", ANNOTATION_IGNORE, "true");
+            history.ignore_lost_pod("demo-broker-0-2").await?;
             history
                 .change("broker.pod.annotations", json!({"a": "b"}))
                 .await?;
@@ -460,9 +457,7 @@ fn an_ignored_pod_restarts_last_and_causes_no_rollback() {
 #[test]
 fn an_ignored_member_still_counts_for_the_majority() {
     play("dledger", json!({}), async |history| {
-        history.fake.lose_node_of(&["demo-broker-0-2"]);
-        history.step(STEP_TIME).await?;
-        annotate(&history.fake, "demo-broker-0-2", ANNOTATION_IGNORE, "true");
+        history.ignore_lost_pod("demo-broker-0-2").await?;
         history.wait().await?;
         assert!(!history.fake.evict("demo-broker-0-1"));
         Ok(())
@@ -588,6 +583,109 @@ fn a_tag_that_is_reverted_while_no_pod_runs_brings_no_update() {
         history.change("image", Value::Null).await?;
         history.come_to_rest().await?;
         assert_eq!(history.tags(), ["v1".to_owned()].into());
+        Ok(())
+    });
+}
+
+#[test]
+fn a_slave_that_never_ran_does_not_hold_the_restart_that_its_removal_waits_for() {
+    for (path, value) in [
+        ("broker.config", json!({"flushDiskType": "SYNC_FLUSH"})),
+        ("broker.pod.annotations", json!({"a": "b"})),
+    ] {
+        play("2m-2s-async", json!({}), async |history| {
+            history.limit_pods(0);
+            history.change("broker.replicasPerGroup", json!(3)).await?;
+            history.edit_spec("broker.replicasPerGroup", Value::Null);
+            history.edit_spec(path, value);
+            history.come_to_rest().await?;
+            assert!(history.fake.state().max_pods.is_some());
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_group_of_which_a_quota_has_admitted_only_the_master_can_be_removed() {
+    for (mode, opens) in [("2m-2s-async", true), ("2m-2s-sync", false)] {
+        play(mode, json!({}), async |history| {
+            history.limit_pods(1);
+            history.change("broker.groups", json!(2)).await?;
+            assert_eq!(history.fake.state().is_read_only("demo-broker-1-0"), !opens);
+            history.change("broker.groups", json!(1)).await?;
+            assert_eq!(history.condition("Ready")["status"], "True");
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_group_that_has_had_no_room_since_its_cluster_was_created_goes_at_once() {
+    let storage = json!({"whenDeleted": "Delete"});
+    let patch = json!({"broker": {"groups": 3, "storage": storage}});
+    play("multi-master", patch, async |history| {
+        history.fake.state().waits_for_first_consumer = true;
+        history.recreate_cluster(history.spec())?;
+        let refusal = ("demo-broker-2".to_owned(), "no room".to_owned());
+        history.fake.state().no_pods.extend([refusal]);
+        history.wait().await?;
+        history.change("broker.groups", json!(2)).await?;
+        assert_eq!(history.condition("Ready")["status"], "True");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_claim_that_a_person_has_made_is_protected_like_any_other() {
+    play("single-master", json!({}), async |history| {
+        history.unlabel_claim_of("demo-broker-0-0");
+        history.step(STEP_TIME).await?;
+        let claim = (history.fake).get("persistentvolumeclaims", "data-demo-broker-0-0");
+        assert_eq!(
+            claim.unwrap()["metadata"]["labels"][operator_core::build::LABEL_CLUSTER],
+            "demo"
+        );
+        history.unlabel_claim_of("demo-broker-0-0");
+        history.fake.delete_claim_of("demo-broker-0-0");
+        history
+            .change("broker.pod.annotations", json!({"a": "b"}))
+            .await
+    });
+}
+
+#[test]
+fn an_ignored_slave_does_not_let_a_new_group_open_without_topics() {
+    for mode in ["2m-2s-async", "dledger"] {
+        play(mode, json!({}), async |history| {
+            history.ignore_lost_pod("demo-broker-0-1").await?;
+            history
+                .fake
+                .state()
+                .silent
+                .insert("demo-broker-0-0".to_owned());
+            history.change("broker.groups", json!(2)).await?;
+            history.wait().await?;
+            history.fake.state().silent.clear();
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_restore_does_not_act_again_on_kept_volumes() {
+    let restore = json!({"bootstrap": {"restore": {"from": "s3://backups/mq"}}});
+    play("2m-2s-async", restore, async |history| {
+        assert!(history.cluster()["status"]["restoredAt"].is_string());
+        let name = operator_core::names::restore_config_map("demo");
+        let files =
+            |history: &History| history.fake.get("configmaps", &name).unwrap()["data"].take();
+        let done = files(history);
+        history.recreate_cluster(history.spec())?;
+        for _ in 0..STEPS {
+            history.step(STEP_TIME).await?;
+            assert_eq!(files(history), done);
+        }
+        assert!(history.cluster()["status"]["restoredAt"].is_null());
         Ok(())
     });
 }

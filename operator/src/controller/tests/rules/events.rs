@@ -1,5 +1,6 @@
 //! What users, Kubernetes and accidents do to a cluster.
 
+use operator_core::build::ANNOTATION_IGNORE;
 use operator_core::validate::size_bytes;
 
 use self::HistoryEvent::*;
@@ -16,6 +17,9 @@ pub(super) enum HistoryEvent {
     ChangeObject,
     DeleteObject,
     RecreateUser,
+    ChangeTenantObject,
+    DeleteTenantObject,
+    DeleteTenantNamespace,
     /// Deletes an object of any kind but the cluster.
     DeleteAnything,
     DeleteService,
@@ -26,12 +30,14 @@ pub(super) enum HistoryEvent {
     EmptyVolume,
     /// `kubectl scale` on a StatefulSet.
     ScaleByHand,
-    /// A ResourceQuota leaves no room for another pod.
+    /// A ResourceQuota leaves room for one more pod at most.
     LimitPods,
     /// Deletes the cluster, and applies it again.
     RecreateCluster,
     Evict,
     LoseNode,
+    /// A slave loses its node, and a person lets the operator ignore it.
+    IgnoreLostSlave,
     Restore,
     DeliverSecret,
     /// Deletes the Secret with a variable of the pods.
@@ -49,6 +55,7 @@ const ALL_EVENTS: &[HistoryEvent] = &[
     DeleteObject, RecreateUser, DeleteAnything, DeleteService, DeletePod, Evict, LoseNode, Restore,
     DeliverSecret, TakeNodePort, Backlog, KillOperator, UpgradeOperator, DeleteClaim,
     RecreateCluster, RevertCluster, EmptyVolume, ScaleByHand, LimitPods, DeleteSecret,
+    IgnoreLostSlave,
 ];
 
 /// The fields and events that a history prefers. Drawn evenly from all, those that have to do with
@@ -58,6 +65,12 @@ pub(super) struct HistoryTheme {
     start: &'static str,
     fields: &'static [&'static str],
     events: &'static [HistoryEvent],
+}
+
+impl HistoryTheme {
+    pub(super) fn has_tenant(&self) -> bool {
+        self.events.contains(&ChangeTenantObject)
+    }
 }
 
 #[rustfmt::skip]
@@ -118,10 +131,33 @@ pub(super) const THEMES: &[HistoryTheme] = &[
         fields: &["broker.pools", "broker.pools", "broker.pools", "hibernated", "image.tag"],
         events: &[ChangeCluster, ChangeCluster, RevertCluster, KillOperator, DeletePod, LoseNode, DeleteClaim, DeleteAnything],
     },
+    HistoryTheme {
+        start: r#"{"mode": "multi-master", "security": {"authentication": {}}, "tenants": [{"namespace": "team", "prefix": "team-"}]}"#,
+        fields: &["tenants", "tenants", "broker.groups", "hibernated"],
+        events: &[ChangeCluster, RevertCluster, ChangeTenantObject, ChangeTenantObject, DeleteTenantObject, DeleteTenantNamespace, KillOperator, EmptyVolume],
+    },
+    HistoryTheme {
+        start: r#"{"mode": "multi-master", "broker": {"groups": 3}}"#,
+        fields: &["broker.groups"],
+        events: &[ChangeCluster, ChangeCluster, EmptyVolume, EmptyVolume, RecreateCluster, LimitPods],
+    },
+    HistoryTheme {
+        start: r#"{"mode": "2m-2s-async", "broker": {"replicasPerGroup": 3}}"#,
+        fields: &["broker.replicasPerGroup", "broker.replicasPerGroup", "broker.pod.annotations", "broker.storage.size", "mode", "broker.groups"],
+        events: &[ChangeCluster, ChangeCluster, RevertCluster, LimitPods, IgnoreLostSlave],
+    },
+    HistoryTheme {
+        start: r#"{"mode": "single-master", "updates": {"policy": "Manual"}}"#,
+        fields: &["broker.config", "broker.pod.env", "console", "broker.backup", "hibernated"],
+        events: &[ChangeCluster, RevertCluster, UpgradeOperator, KillOperator, DeleteSecret],
+    },
 ];
 
-/// The objects that may exist beside the cluster: plural, kind and name.
-const OBJECTS: [(&str, &str, &str); 5] = [
+/// Plural, kind and name. The plural of a tenant's object begins with its namespace.
+pub(super) type ObjectName = (&'static str, &'static str, &'static str);
+
+/// The objects that may exist beside the cluster.
+const OBJECTS: [ObjectName; 5] = [
     ("rockettopics", "RocketTopic", "orders"),
     ("rockettopics", "RocketTopic", "audit"),
     ("rocketconsumergroups", "RocketConsumerGroup", "billing"),
@@ -163,7 +199,7 @@ fn may_follow(old: &Value, new: &Value) -> bool {
 }
 
 impl History {
-    fn pick<T: Clone>(&mut self, all: &[T]) -> Option<T> {
+    pub(super) fn pick<T: Clone>(&mut self, all: &[T]) -> Option<T> {
         all.get(self.dice.below(all.len().max(1))).cloned()
     }
 
@@ -220,7 +256,8 @@ impl History {
         self.apply_spec(spec);
     }
 
-    pub(super) async fn create_all(&mut self) {
+    pub(super) async fn create_all(&mut self) -> Checked {
+        self.fake.state().waits_for_first_consumer = self.dice.below(2) == 0;
         let mut spec: Value = serde_json::from_str(self.theme.start).unwrap();
         spec["nameServer"] = json!({"replicas": 1, "storage": {"size": "1Gi"}});
         spec["broker"]["storage"]["size"] = json!("1Gi");
@@ -234,9 +271,22 @@ impl History {
         for object in OBJECTS {
             self.change_object(object);
         }
+        if self.theme.has_tenant() {
+            for object in tenants::OBJECTS {
+                self.change_object(object);
+            }
+        }
         if self.dice.below(2) == 0 {
             self.deliver_secret().await;
         }
+        // The first spec does not fit the quota, so the user tries another one.
+        if self.theme.events.contains(&LimitPods) && self.dice.below(4) == 0 {
+            let room = 2 + self.dice.below(3);
+            self.limit_pods(room);
+            self.some_steps(6).await?;
+            self.change_cluster();
+        }
+        Ok(())
     }
 
     pub(super) fn create(&mut self, spec: Value) {
@@ -268,12 +318,23 @@ impl History {
         });
     }
 
-    pub(super) fn limit_pods(&mut self) {
-        let pods = self.fake.names("pods").len();
+    /// A claim that a person has made, for example from a snapshot, has no labels.
+    pub(super) fn unlabel_claim_of(&mut self, pod: &str) {
+        self.log.push(format!("the claim of {pod} has no labels"));
+        (self.fake).edit("persistentvolumeclaims", &format!("data-{pod}"), |claim| {
+            claim["metadata"]["labels"] = json!({});
+        });
+    }
+
+    /// A ResourceQuota leaves `room` for so many more pods.
+    pub(super) fn limit_pods(&mut self, room: usize) {
+        let pods = self.fake.names("pods").len() + room;
+        self.log.push(format!("a quota of {pods} pods"));
         self.fake.state().max_pods = Some(pods);
     }
 
-    fn change_object(&mut self, (plural, kind, name): (&str, &str, &str)) {
+    fn change_object(&mut self, (plural, kind, name): ObjectName) {
+        let (namespace, resource) = plural.split_once('/').unwrap_or(("shop", plural));
         let there = self.fake.get(plural, name);
         let is_new = there.is_none();
         let is_late = |(_, late): &(&str, Value)| late["metadata"]["name"] == name;
@@ -283,17 +344,24 @@ impl History {
         let mut object = there.unwrap_or_else(|| {
             json!({
                 "apiVersion": "rocketcluster.io/v1beta1", "kind": kind, "spec": {"clusterRef": {"name": "demo"}},
-                "metadata": {"name": name, "namespace": "shop", "uid": self.new_uid(), "generation": 0},
+                "metadata": {"name": name, "namespace": namespace, "uid": self.new_uid(), "generation": 0},
                 "status": operator_core::api::initial_status(),
             })
         });
         for _ in 0..if is_new { FIRST_FIELDS } else { 1 } {
-            let (path, value) = draw(&mut self.dice, (plural, name), &[], is_new).unwrap();
+            let (path, value) = draw(&mut self.dice, (resource, name), &[], is_new).unwrap();
             set(&mut object["spec"], &path, value);
+        }
+        if is_new && name == "orders" && self.dice.below(3) == 0 {
+            object["spec"]["messageType"] = json!("FIFO");
+        }
+        if namespace == tenants::NAMESPACE {
+            object["spec"]["clusterRef"]["namespace"] = json!("shop");
         }
         let generation = &mut object["metadata"]["generation"];
         *generation = json!(generation.as_i64().unwrap() + 1);
-        self.log.push(format!("{kind} {name}: {}", object["spec"]));
+        self.log
+            .push(format!("{plural}/{name}: {}", object["spec"]));
         self.model.note_object(&object);
         self.fake.insert(plural, object);
     }
@@ -353,6 +421,24 @@ impl History {
         pods
     }
 
+    /// The other pods of a group, if it has a master.
+    pub(super) fn slaves(&self, set: &str) -> Vec<String> {
+        let master = self.fake.state().master_of(set).cloned();
+        let mut pods = self.brokers();
+        pods.retain(|pod| pod.starts_with(set) && master.as_ref().is_some_and(|own| own != pod));
+        pods
+    }
+
+    pub(super) async fn ignore_lost_pod(&mut self, pod: &str) -> Checked {
+        self.log.push(format!("{pod} has no node and is ignored"));
+        self.fake.lose_node_of(&[pod]);
+        self.step(STEP_TIME).await?;
+        if self.fake.get("pods", pod).is_some() {
+            annotate(&self.fake, pod, ANNOTATION_IGNORE, "true");
+        }
+        Ok(())
+    }
+
     pub(super) async fn happen(&mut self, event: HistoryEvent) -> Checked {
         let brokers = self.brokers();
         let (broker, object) = (self.pick(&brokers), self.pick(&OBJECTS).unwrap());
@@ -371,10 +457,27 @@ impl History {
                     return self.run_kubernetes();
                 }
             }
-            (LimitPods, _) => self.limit_pods(),
+            (LimitPods, _) => {
+                let room = self.pick(&[0, 0, 1]).unwrap();
+                self.limit_pods(room);
+            }
             (DeleteSecret, _) => self.delete("secrets", "db"),
             (ChangeObject, _) => self.change_object(object),
             (DeleteObject, _) => self.delete(object.0, object.2),
+            (ChangeTenantObject, _) => {
+                let object = self.pick(&tenants::OBJECTS).unwrap();
+                self.change_object(object);
+            }
+            (DeleteTenantObject, _) => {
+                let (plural, _, name) = self.pick(&tenants::OBJECTS).unwrap();
+                self.delete(plural, name);
+            }
+            (DeleteTenantNamespace, _) => self.delete_namespace(),
+            (IgnoreLostSlave, _) => {
+                if let Some(slave) = self.pick(&self.slaves("demo-broker-0")) {
+                    return self.ignore_lost_pod(&slave).await;
+                }
+            }
             (RecreateUser, _) => {
                 let user = OBJECTS[3];
                 self.delete(user.0, user.2);
@@ -396,6 +499,9 @@ impl History {
                     pods = vec![broker];
                 }
                 self.log.push(format!("of {pods:?}"));
+                if self.dice.below(4) == 0 {
+                    self.unlabel_claim_of(&pods[0]);
+                }
                 pods.iter().for_each(|pod| self.fake.delete_claim_of(pod));
             }
             (RecreateCluster, _) => return self.recreate_cluster(self.spec()),
@@ -403,11 +509,7 @@ impl History {
             (LoseNode, Some(broker)) => {
                 let mut pods = vec![broker.as_str(), "demo-namesrv-0"];
                 pods.truncate(1 + self.dice.below(2));
-                let claim = |pod: &str| {
-                    self.fake
-                        .get("persistentvolumeclaims", &format!("data-{pod}"))
-                };
-                pods.retain(|pod| claim(pod).is_some());
+                pods.retain(|pod| self.fake.state().has_volume(pod));
                 self.log.push(format!("with {pods:?}"));
                 self.fake.lose_node_of(&pods);
             }
@@ -503,6 +605,7 @@ impl History {
                 self.check_drain(&brokers)?;
             }
             4 => self.check_ignored_pod().await?,
+            _ if self.spec()["updates"]["policy"] == "Manual" => self.check_failed_change().await?,
             _ => {}
         }
         for _ in 0..EVENTS_PER_ROUND {
@@ -513,9 +616,7 @@ impl History {
             };
             let event = self.pick(among).unwrap();
             self.happen(event).await?;
-            for _ in 0..self.dice.below(4) {
-                self.step(STEP_TIME).await?;
-            }
+            self.some_steps(4).await?;
         }
         self.come_to_rest().await
     }
@@ -550,7 +651,7 @@ impl History {
         for ((plural, ..), object) in &mut self.fake.state().objects {
             if plural == "pods" && object["status"]["podIP"].is_string() {
                 object["status"]["hostIP"] = json!("192.0.2.1");
-            } else if plural == "persistentvolumeclaims" {
+            } else if plural == "persistentvolumeclaims" && object["status"]["phase"] == "Bound" {
                 // Also a volume that no pod uses grows.
                 let size = object["spec"]["resources"]["requests"].clone();
                 object["status"]["capacity"] = size;

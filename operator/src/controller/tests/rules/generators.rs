@@ -42,7 +42,8 @@ const CLUSTER: FieldGenerators = &[
         [{"name": "public", "type": "LoadBalancer", "host": "{name}.example.org", "annotations": {"a": "{host}"}, "loadBalancerClass": "example.org/lb",
             "brokers": [{"pod": "demo-broker-0-0", "host": "a.example.org", "annotations": {"b": "c"}}],
             "loadBalancerSourceRanges": ["203.0.113.0/24"], "ipFamilyPolicy": "PreferDualStack"}]]"#),
-    ("tenants", r#"[null, [{"namespace": "billing", "prefix": "billing-", "quota": {"topics": 1, "queues": 1, "consumerGroups": 1, "users": 1,
+    ("tenants", r#"[null, [{"namespace": "team", "prefix": "team-"}], [{"namespace": "team", "prefix": "team-a-"}],
+        [{"namespace": "team", "prefix": "team-", "quota": {"topics": 1, "queues": 1, "consumerGroups": 1, "users": 1,
         "perUser": {"messagesInPerSecond": 1, "bytesInPerSecond": 1, "messagesOutPerSecond": 1, "bytesOutPerSecond": 1, "connections": 1, "waitingPolls": 1}}}]]"#),
     ("networkPolicy", "[null, {}]"),
     ("networkPolicy.clients", r#"[null, [{"podSelector": {}}]]"#),
@@ -87,7 +88,7 @@ const CLUSTER: FieldGenerators = &[
     ("*.storage.storageClassName", r#"["fast"]"#),
     ("*.storage.whenDeleted", r#"["Retain", "Delete"]"#),
     ("*.storage.whenScaled", r#"["Retain", "Delete"]"#),
-    ("*.resources", r#"[null, {"limits": {"memory": "1Gi"}}]"#),
+    ("*.resources", r#"[null, {"limits": {"memory": "3Gi"}}, {"requests": {"cpu": "1"}}]"#),
     ("*.disruptionBudget", r#"[null, {"policy": "Unmanaged"}, {"maxUnavailable": 2}]"#),
 ];
 
@@ -151,7 +152,7 @@ const CONSUMER_GROUP: FieldGenerators = &[
 const USER: FieldGenerators = &[
     ("clusterRef", CLUSTER_REFS),
     ("user", r#"[null, "NAME"]"#),
-    ("publish", r#"[null, ["orders"]]"#),
+    ("publish", r#"[null, ["orders"], ["team-*"]]"#),
     ("consume", r#"[null, ["audit*"]]"#),
     ("consumerGroups", r#"[null, ["billing"]]"#),
     ("permissions", r#"[null, [{"resource": "*", "actions": ["Get"], "decision": "Deny", "sourceIps": ["10.0.0.0/8"]}]]"#),

@@ -5,6 +5,7 @@
 //! * [`events`]: what users, Kubernetes and accidents do.
 //! * [`oracle`]: the rules. They look at the simulated processes, and use no code of the plan.
 //! * [`remedies`]: what a person does who reads the status.
+//! * [`tenants`]: objects in another namespace.
 //! * [`accidents`]: histories that were seen on a real Kubernetes.
 //!
 //! `SIMULATION_SEEDS=from..to` selects other seeds.
@@ -15,6 +16,7 @@ mod generators;
 mod oracle;
 mod pools;
 mod remedies;
+mod tenants;
 mod topic_scenarios;
 
 use std::ops::Range;
@@ -63,8 +65,8 @@ impl History {
     fn new(seed: u64, operator: u32) -> Self {
         let fake = FakeKube::default();
         fake.state().needs_name_server = true;
-        Self {
-            context: version(&fake, &format!("v{operator}")),
+        let mut history = Self {
+            context: fake.context(),
             fake,
             version: operator,
             dice: Rng::new(seed),
@@ -72,7 +74,9 @@ impl History {
             model: HistoryModel::default(),
             late: Vec::new(),
             log: Vec::new(),
-        }
+        };
+        history.restart_operator();
+        history
     }
 
     fn cluster(&self) -> Value {
@@ -103,6 +107,10 @@ impl History {
 
     fn restart_operator(&mut self) {
         self.context = version(&self.fake, &format!("v{}", self.version));
+        if self.theme.has_tenant() {
+            let context = Arc::get_mut(&mut self.context).unwrap();
+            context.namespaces.push(tenants::NAMESPACE.to_owned());
+        }
     }
 
     /// One reconcile of each controller, and one step of Kubernetes. Returns whether the operator
@@ -143,6 +151,14 @@ impl History {
         Ok(is_done && result.is_ok_and(|action| action == Action::requeue(RESYNC_INTERVAL)))
     }
 
+    /// Takes fewer than `limit` steps.
+    async fn some_steps(&mut self, limit: usize) -> Checked {
+        for _ in 0..self.dice.below(limit) {
+            self.step(STEP_TIME).await?;
+        }
+        Ok(())
+    }
+
     /// Runs until the cluster is as its spec says. A person applies the remedies that the status
     /// names.
     async fn come_to_rest(&mut self) -> Checked {
@@ -173,7 +189,7 @@ impl History {
     }
 
     async fn run(&mut self) -> Checked {
-        self.create_all().await;
+        self.create_all().await?;
         self.come_to_rest().await?;
         for _ in 0..ROUNDS {
             self.round().await?;

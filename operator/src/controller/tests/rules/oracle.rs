@@ -8,7 +8,7 @@ use operator_core::topics::{BrokerMetadataEntry, MetadataResourceKind};
 use operator_core::validate::size_bytes;
 
 use self::SafetyRule::*;
-use super::events::validated;
+use super::events::{UPDATE_INTERRUPTIONS, validated};
 use super::generators::MAX_GROUP;
 use super::*;
 use crate::controller::secrets::contents;
@@ -98,6 +98,12 @@ pub(super) struct HistoryModel {
     had_topic: BTreeSet<(String, String)>,
     /// The same for those that had an object at that time. They must return.
     keeps_topic: BTreeSet<(String, String)>,
+    /// The same for those that took sends at that time, until their objects change.
+    has_keys: BTreeSet<(String, String)>,
+    /// The record of the topics was lost since then.
+    has_lost_record: bool,
+    /// The tenant's user was ready at rest, and the record has not been lost since.
+    pub(super) knows_tenant_user: bool,
 }
 
 impl HistoryModel {
@@ -110,8 +116,12 @@ impl HistoryModel {
     }
 
     pub(super) fn note_object(&mut self, object: &Value) {
+        if tenants::is_foreign(object) {
+            return;
+        }
+        let name = object["metadata"]["name"].as_str().unwrap();
+        self.has_keys.retain(|(_, topic)| topic != name);
         if object["spec"]["whenDeleted"] == "Delete" {
-            let name = object["metadata"]["name"].as_str().unwrap();
             self.disposable.insert(name.to_owned());
         }
     }
@@ -119,6 +129,7 @@ impl HistoryModel {
     /// The operator does not know what was deleted before the cluster got its uid.
     pub(super) fn note_new_cluster(&mut self) {
         self.revoked.clear();
+        self.knows_tenant_user = false;
         self.volumes.clear();
         self.unused_groups.clear();
         // Nothing says that such a group was new (`docs/limitations.md`).
@@ -135,6 +146,7 @@ struct PodFacts {
     /// It runs with a fixed role and should be elected, or the reverse.
     changes_mode: bool,
     is_read_only: bool,
+    is_ignored: bool,
 }
 
 /// The state of the simulated cluster.
@@ -152,6 +164,10 @@ pub(super) struct ClusterFacts {
 }
 
 impl ClusterFacts {
+    pub(super) fn groups(&self) -> impl Iterator<Item = &String> {
+        self.topics.keys()
+    }
+
     /// The groups to which clients can send messages of a topic.
     fn route(&self, topic: &str) -> BTreeSet<&String> {
         (self
@@ -266,6 +282,7 @@ impl History {
                     || name.contains("-broker-") && !state.is_reachable(name),
                 changes_mode: new.is_some_and(|new| elects(new) != elects(old)),
                 is_read_only: state.is_read_only(name),
+                is_ignored: meta["annotations"][ANNOTATION_IGNORE] == "true",
             };
             facts.pods.insert(name.clone(), own);
             // A StatefulSet that is made again leaves its pods without an owner.
@@ -350,6 +367,7 @@ impl History {
             self.model.is_rolled_back = is_rolled_back;
         }
         self.check_images(before, after)?;
+        self.check_closed_groups(after)?;
         self.check_new_queues(before, after)?;
         self.check_owned_claims()?;
         self.check_protections()
@@ -357,7 +375,9 @@ impl History {
 
     fn note_unused_groups(&mut self, before: &ClusterFacts, after: &ClusterFacts) {
         let is_added = |set: &&String| {
-            !before.topics.is_empty()
+            // Of a group that is open from its start, only a claim without a volume tells that.
+            (!before.topics.is_empty()
+                || self.fake.state().waits_for_first_consumer && !self.restores())
                 && !before.topics.contains_key(*set)
                 && self.fake.state().claims_of(set).next().is_none()
         };
@@ -367,6 +387,12 @@ impl History {
         unused.retain(|set| {
             after.topics.contains_key(set) && after.pods.keys().all(|pod| set_of(pod) != set)
         });
+    }
+
+    fn restores(&self) -> bool {
+        self.any_spec(|spec| {
+            spec["bootstrap"].is_object() || spec["broker"]["backup"]["restoreWhenEmpty"] == true
+        })
     }
 
     /// An image that cannot be pulled reaches no StatefulSet, unless nothing else is known.
@@ -403,8 +429,15 @@ impl History {
 
     fn check_other_way(&self, pod: &str, before: &ClusterFacts, after: &ClusterFacts) -> Checked {
         let set = set_of(pod);
+        // The user has said that nothing waits for the pod that such a group lacks.
+        let is_ignored = |other: &String| {
+            !before.writable.contains(other)
+                && (before.pods.iter()).any(|(name, pod)| pod.is_ignored && set_of(name) == other)
+        };
         for topic in Self::last_queues(set, before, after) {
-            let mut others = after.topics.keys().filter(|other| *other != set);
+            let mut others = after
+                .groups()
+                .filter(|other| *other != set && !is_ignored(other));
             if let Some(other) =
                 others.find(|o| after.has_queues(o, topic) && self.is_wanted_open(o))
             {
@@ -453,6 +486,28 @@ impl History {
             Some(topic) => NoSurprise.broken(format!("{set} is closed with keys of {topic}")),
             None => Ok(()),
         }
+    }
+
+    /// A group with keys of an ordered topic is not closed, also while it lacks the topic, and
+    /// does not start closed either.
+    fn check_closed_groups(&self, facts: &ClusterFacts) -> Checked {
+        if self.model.has_lost_record && self.model.has_lost_volumes {
+            return Ok(());
+        }
+        for (set, topic) in &self.model.has_keys {
+            let first = format!("{set}-0");
+            let is_asked = |spec: &Value| {
+                let broker = &spec["broker"];
+                names(&broker["fenced"], &first) || broker["scaleIn"]["lostBrokerGroups"].is_array()
+            };
+            if facts.pods.get(&first).is_some_and(|pod| pod.is_read_only)
+                && !self.may_move(topic)
+                && !self.any_spec(is_asked)
+            {
+                return NoSurprise.broken(format!("{set} has keys of {topic}, and is closed"));
+            }
+        }
+        Ok(())
     }
 
     fn may_move(&self, topic: &str) -> bool {
@@ -574,6 +629,9 @@ impl History {
                     .any(|(name, _)| *name == set)
                     && tables.is_some_and(|own| own.topics.contains_key(HAND_MADE_TOPIC));
                 state.empty_group(&set);
+                if state.all_of("statefulsets").all(|(name, _)| *name != set) {
+                    self.model.has_keys.retain(|(own, _)| *own != set);
+                }
             }
             if state.master_of(&set).is_some() {
                 let now = clock::simulated().unwrap().as_second();
@@ -616,9 +674,10 @@ impl History {
     }
 
     pub(super) fn note_deletion(&mut self, plural: &str, name: &str) {
-        let Some(object) = self.fake.get(plural, name) else {
+        let Some(object) = (self.fake.get(plural, name)).filter(|o| !tenants::is_foreign(o)) else {
             return;
         };
+        self.model.has_keys.retain(|(_, topic)| topic != name);
         let notes = self
             .fake
             .get("configmaps", "demo-rocketmq-topics")
@@ -626,7 +685,9 @@ impl History {
         if object == notes || plural == "rocketclusters" || plural == "rockettopics" {
             self.model.keeps_topic.clear();
         }
+        self.model.has_lost_record |= object == notes || plural == "rocketclusters";
         if object == notes {
+            self.model.knows_tenant_user = false;
             self.model.revoked.clear();
         } else if plural == "secrets" {
             // The operator misses a Secret only when it reads it again.
@@ -637,7 +698,7 @@ impl History {
                 && notes["data"]["users"] != "";
             let passwords = self.passwords_of(&object).into_iter().filter(|_| is_noted);
             self.model.revoked.extend(passwords);
-        } else if plural.starts_with("rocket") && self.model.disposable.contains(name) {
+        } else if plural.contains("rocket") && self.model.disposable.contains(name) {
             self.model.may_be_deleted.insert(name.to_owned());
         }
     }
@@ -667,12 +728,11 @@ impl History {
                 return Data.broken(format!("the {} {name} is deleted unasked", kind.noun()));
             }
         }
-        if written
-            .iter()
-            .filter_map(password)
-            .any(|p| self.model.revoked.contains(p))
-        {
-            return Security.broken("a revoked password is given to a broker");
+        for (name, entry) in &written {
+            if password(entry).is_some_and(|p| self.model.revoked.contains(p)) {
+                return Security.broken("a revoked password is given to a broker");
+            }
+            self.check_tenant_write(name, entry)?;
         }
         let user = self.fake.get("rocketusers", "app").unwrap_or_default();
         if self.fake.get("secrets", "app-password").is_some() {
@@ -720,6 +780,7 @@ impl History {
             }
         }
         self.check_hand_made_topic(&facts)?;
+        self.check_tenant_at_rest(&facts)?;
         let state = self.fake.state();
         if let Some(set) = (state.stores.unread.keys()).find(|set| !facts.topics.contains_key(*set))
         {
@@ -748,6 +809,9 @@ impl History {
                 self.model.note_object(object);
             }
         }
+        self.model.has_keys.clone_from(&self.model.keeps_topic);
+        (self.model.has_keys).retain(|(set, topic)| facts.route(topic).contains(set));
+        self.model.has_lost_record = false;
         self.model.specs = vec![spec];
         self.model.may_remove_pods = false;
         Ok(())
@@ -827,28 +891,55 @@ impl History {
         Ok(())
     }
 
+    /// With the policy `Manual`, a change that fails and is reverted brings no update, whenever the
+    /// operator is upgraded meanwhile.
+    pub(super) async fn check_failed_change(&mut self) -> Checked {
+        const MAX_STEPS_TO_FAIL: usize = 30;
+        let mistakes = [
+            ("image.tag", json!("bad")),
+            ("image.tag", json!("crashes")),
+            ("broker.config.endsTheStart", json!(true)),
+        ];
+        let (path, value) = self.pick(&mistakes).unwrap();
+        let (spec, images) = (self.spec(), self.facts().images);
+        self.fake.state().max_pods = None;
+        self.edit_spec(path, value);
+        self.some_steps(8).await?;
+        self.log.push("the operator is upgraded".to_owned());
+        self.upgrade_operator();
+        for _ in 0..MAX_STEPS_TO_FAIL {
+            // A rollback takes effect in the step after its report. An earlier revert restarts pods,
+            // and so brings the update along like any such change.
+            let has_failed = self.condition("Stalled")["status"] == "True";
+            self.step(STEP_TIME).await?;
+            if has_failed {
+                break;
+            }
+        }
+        self.some_steps(8).await?;
+        self.pick(&UPDATE_INTERRUPTIONS).unwrap()(self);
+        self.some_steps(4).await?;
+        self.log.push("the change is reverted".to_owned());
+        self.apply_spec(spec);
+        self.come_to_rest().await?;
+        if self.facts().images != images {
+            return NoSurprise.broken("a failed change brings an update against the policy");
+        }
+        Ok(())
+    }
+
     /// In a group that can spare two slaves, one without a node that is ignored does not keep
     /// another one from restarting.
     pub(super) async fn check_ignored_pod(&mut self) -> Checked {
         const STEPS: usize = 4;
-        let (spec, facts) = (self.spec(), self.facts());
-        let master = self.fake.state().master_of("demo-broker-0").cloned();
-        let pods = facts
-            .pods
-            .keys()
-            .filter(|pod| set_of(pod) == "demo-broker-0");
-        let slaves = Vec::from_iter(pods.filter(|pod| Some(*pod) != master.as_ref()));
+        let (spec, slaves) = (self.spec(), self.slaves("demo-broker-0"));
         let needed = if spec["mode"] == "dledger" { 4 } else { 3 };
         if slaves.len() < needed {
             return Ok(());
         }
-        let (lost, asked) = (slaves[0], slaves[1]);
-        self.log.push(format!(
-            "{lost} has no node and is ignored, {asked} is to restart"
-        ));
-        self.fake.lose_node_of(&[lost]);
-        self.step(STEP_TIME).await?;
-        annotate(&self.fake, lost, ANNOTATION_IGNORE, "true");
+        let (lost, asked) = (&slaves[0], &slaves[1]);
+        self.ignore_lost_pod(lost).await?;
+        self.log.push(format!("{asked} is to restart"));
         annotate(&self.fake, asked, ANNOTATION_RESTART, "in-turn");
         self.model.restarted.clear();
         for _ in 0..STEPS {
@@ -917,7 +1008,7 @@ impl History {
             let mut all = BTreeMap::new();
             for (name, object) in history.fake.normalized_objects() {
                 let is_own = object["metadata"]["labels"][LABEL_MANAGED_BY] == MANAGED_BY;
-                if is_own && !name.starts_with("secrets/") {
+                if is_own && !name.contains("secrets/") {
                     all.insert(
                         name,
                         json!([object["metadata"]["labels"], object["spec"], object["data"]]),

@@ -1,5 +1,6 @@
 //! What a person does who reads the condition `Degraded`, and knows nothing else.
 
+use super::events::validated;
 use super::oracle::pool_of;
 use super::*;
 use crate::fixtures::bad_changes::OVER_QUOTA;
@@ -94,12 +95,26 @@ impl History {
         helps
     }
 
-    /// Nobody raises a quota for a group that is not wanted and has never run.
+    /// Nobody raises a quota for brokers that are not wanted and have never run.
     fn needs_more_quota(&self) -> bool {
         let spec = self.spec();
-        let is_surplus =
-            |set: &String| self.model.unused_groups.contains(set) && pool_of(&spec, set).is_none();
+        let replicas = validated(&spec, self.version)
+            .unwrap()
+            .broker
+            .replicas_per_group;
         let state = self.fake.state();
+        let is_surplus = |set: &String| {
+            let mut pods = state
+                .claims_of(set)
+                .map(|(ordinal, _)| (ordinal, format!("{set}-{ordinal}")));
+            let has_its_members = pods.all(|(ordinal, pod)| {
+                state.all_of("pods").any(|(name, _)| *name == pod)
+                    || (ordinal >= replicas.into() || pool_of(&spec, set).is_none())
+                        && !state.values.contains_key(&pod)
+            });
+            has_its_members && state.master_of(set).is_some()
+                || self.model.unused_groups.contains(set) && pool_of(&spec, set).is_none()
+        };
         state.max_pods.is_some()
             && (state.no_pods.is_empty() || !state.no_pods.keys().all(is_surplus))
     }

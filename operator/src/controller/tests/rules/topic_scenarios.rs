@@ -42,6 +42,11 @@ async fn an_ordered_topic_returns_to_a_group_with_an_empty_volume() {
     history.model.note_new_cluster();
     lose_volume(&history, "demo-broker-0-0");
     rest(&mut history).await;
+
+    assert!(history.recreate_cluster(history.spec()).is_ok());
+    lose_volume(&history, "demo-broker-1-0");
+    history.note_empty_groups();
+    rest(&mut history).await;
     let state = history.fake.state();
     let has = |group: usize| {
         let own = state.stores.tables.get(&format!("demo-broker-{group}"));
@@ -82,4 +87,25 @@ async fn a_new_group_gets_a_user_without_an_object_although_it_lacks_no_topic() 
         .metadata
         .users_of("demo-broker-1");
     assert!(users.contains_key("imported"), "{users:?}");
+}
+
+#[test]
+fn a_removal_that_would_move_keys_stays_refused() {
+    let accidents: [fn(&mut History); 2] = [
+        |history| lose_volume(history, "demo-broker-1-0"),
+        |history| assert!(history.recreate_cluster(history.spec()).is_ok()),
+    ];
+    for accident in accidents {
+        let two = json!({"broker": {"groups": 2}});
+        accidents::play("multi-master", two, async |history| {
+            let fifo = json!({"messageType": "FIFO"});
+            insert(history, "rockettopics", "RocketTopic", "orders", fifo);
+            history.come_to_rest().await?;
+            history.change("broker.groups", json!(1)).await?;
+            accident(history);
+            history.wait().await?;
+            assert!(history.facts().writable.contains("demo-broker-1"));
+            Ok(())
+        });
+    }
 }

@@ -5,14 +5,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::ConfigMap;
-use kube::api::{Patch, PatchParams};
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use kube::api::{ListParams, Patch, PatchParams};
+use kube::core::PartialObjectMeta;
 use kube::{Resource, ResourceExt};
 use operator_core::api::RocketCluster;
 use operator_core::build::LABEL_CLUSTER;
 use operator_core::names;
+use operator_core::record::TopicPlacements;
+use operator_core::topics::MetadataResourceKind;
 use operator_core::topics::tenants::{TenantClaim, TenantClaims};
-use operator_core::topics::{MetadataResourceKind, TopicPlacements};
 use serde_json::json;
 
 use crate::controller::api;
@@ -22,7 +25,7 @@ use crate::error::{Error, KubeResultExt};
 /// The key with the uid of the RocketCluster for which the notes were recorded.
 const CLUSTER_UID: &str = "clusterUid";
 /// The key with a line for each set of broker groups: `broker-0,broker-1 topic topic`.
-const PLACEMENTS: &str = "orderedTopics";
+pub(super) const PLACEMENTS: &str = "orderedTopics";
 /// For each kind, the key with a line for each note, and that with one for each claim:
 /// `name namespace queues`.
 const KEYS: [(MetadataResourceKind, &str, &str); 3] = [
@@ -84,6 +87,8 @@ impl RecordedNames {
 #[derive(Default)]
 pub(super) struct MetadataRecord {
     written: BTreeMap<String, String>,
+    /// See [`Self::follow_volumes`].
+    volume_owners: Vec<OwnerReference>,
     topics: RecordedNames,
     groups: RecordedNames,
     users: RecordedNames,
@@ -103,6 +108,9 @@ impl MetadataRecord {
             let kind = "ConfigMap".to_owned();
             return Err(Error::Foreign { kind, name });
         }
+        let owners = found.iter().flat_map(ResourceExt::owner_references);
+        let is_claim = |owner: &&OwnerReference| owner.kind == PersistentVolumeClaim::kind(&());
+        let volume_owners = owners.filter(is_claim).cloned().collect();
         let written = found.and_then(|map| map.data).unwrap_or_default();
         let lines = |key: &str| written.get(key).into_iter().flat_map(|text| text.lines());
         // The notes of an earlier cluster do not count: after a restore, a missing object may not
@@ -116,12 +124,12 @@ impl MetadataRecord {
             }
             names.claims.extend(lines(claims).filter_map(parse_claim));
         }
-        for (groups, topics) in lines(PLACEMENTS).filter_map(|line| line.split_once(' ')) {
-            let groups: BTreeSet<String> = groups.split(',').map(str::to_owned).collect();
-            let placed = topics.split(' ').map(|t| (t.to_owned(), groups.clone()));
-            record.topics.placements.extend(placed);
-        }
-        Ok(Self { written, ..record })
+        record.topics.placements = parse_placements(written.get(PLACEMENTS));
+        Ok(Self {
+            written,
+            volume_owners,
+            ..record
+        })
     }
 
     pub(super) fn of(&mut self, kind: MetadataResourceKind) -> &mut RecordedNames {
@@ -152,6 +160,26 @@ impl MetadataRecord {
         data
     }
 
+    /// Makes a claim of each broker group an owner, so that placements outlive the cluster for as
+    /// long as its messages do. Only a full pass looks for claims that were replaced.
+    pub(super) async fn follow_volumes(
+        &mut self,
+        context: &ReconcileContext,
+        cluster: &RocketCluster,
+        is_full_pass: bool,
+    ) -> Result<(), Error> {
+        if self.topics.placements.is_empty() || !is_full_pass && !self.volume_owners.is_empty() {
+            return Ok(());
+        }
+        let claims = first_claims(context, cluster).await?;
+        let owners = Vec::from_iter(claims.values().filter_map(|claim| claim.owner_ref(&())));
+        if owners.iter().any(|new| !self.volume_owners.contains(new)) {
+            self.written.clear();
+        }
+        self.volume_owners = owners;
+        Ok(())
+    }
+
     /// Writes it if it has changed.
     pub(super) async fn write(
         &mut self,
@@ -165,6 +193,10 @@ impl MetadataRecord {
             return Ok(());
         }
         let name = names::metadata_record(&cluster.name_any());
+        let mut owners = Vec::from_iter(cluster.controller_owner_ref(&()));
+        if !self.topics.placements.is_empty() {
+            owners.extend(self.volume_owners.clone());
+        }
         // Without the label of managed objects, the other controller does not take it for one of
         // its own.
         let map = json!({
@@ -173,7 +205,7 @@ impl MetadataRecord {
             "metadata": {
                 "name": name,
                 "labels": {LABEL_CLUSTER: cluster.name_any()},
-                "ownerReferences": [cluster.controller_owner_ref(&())],
+                "ownerReferences": owners,
             },
             "data": data,
         });
@@ -184,6 +216,34 @@ impl MetadataRecord {
         self.written = data;
         Ok(())
     }
+}
+
+/// The first volume claim of each broker group that has one.
+pub(super) async fn first_claims(
+    context: &ReconcileContext,
+    cluster: &RocketCluster,
+) -> Result<BTreeMap<i32, PartialObjectMeta<PersistentVolumeClaim>>, Error> {
+    let api = api::<PersistentVolumeClaim>(context, cluster.namespace().as_deref());
+    let of_cluster = format!("{LABEL_CLUSTER}={}", cluster.name_any());
+    let claims = api
+        .list_metadata(&ListParams::default().labels(&of_cluster))
+        .await;
+    let claims = claims.during(|| "list persistentvolumeclaims".to_owned())?;
+    let last_first = claims.items.into_iter().rev();
+    Ok(last_first
+        .filter_map(|claim| Some((names::group_of(&claim.name_any())?, claim)))
+        .collect())
+}
+
+/// Reads the value of [`PLACEMENTS`].
+pub(super) fn parse_placements(text: Option<&String>) -> TopicPlacements {
+    let mut placements = TopicPlacements::new();
+    let lines = text.into_iter().flat_map(|text| text.lines());
+    for (groups, topics) in lines.filter_map(|line| line.split_once(' ')) {
+        let groups: BTreeSet<String> = groups.split(',').map(str::to_owned).collect();
+        placements.extend(topics.split(' ').map(|t| (t.to_owned(), groups.clone())));
+    }
+    placements
 }
 
 fn parse_claim(line: &str) -> Option<(String, TenantClaim)> {

@@ -1,0 +1,52 @@
+//! A broker's memory limit must have room for what its keys reserve (`docs/memory.md`).
+
+use std::collections::BTreeMap;
+
+use super::{SpecFieldErrors, size_bytes};
+use crate::api::BrokerSpec;
+
+/// A server's memory budget is a quarter of its limit.
+const LIMIT_PER_BUDGET: u64 = 4;
+const MIN_DEFAULT_LIMIT_MIB: u64 = 1_024;
+
+/// `memoryBudgetBytes` and `tailRingBytes` in MiB; 0 for a key that is not set.
+fn reserved_mib(config: &BTreeMap<String, String>) -> [u64; 2] {
+    ["memoryBudgetBytes", "tailRingBytes"].map(|key| {
+        let bytes: Option<u64> = config.get(key).and_then(|bytes| bytes.trim().parse().ok());
+        bytes.unwrap_or(0).div_ceil(1 << 20)
+    })
+}
+
+/// The limit of a broker with these keys, unless the spec has one.
+pub(crate) fn default_limit_mib(config: &BTreeMap<String, String>) -> u64 {
+    let [budget, ring] = reserved_mib(config);
+    (budget.max(ring) * LIMIT_PER_BUDGET).max(MIN_DEFAULT_LIMIT_MIB)
+}
+
+/// Such a broker would start, and be killed only under load, when no rollback helps.
+pub(super) fn check(
+    broker: &BrokerSpec,
+    config: &BTreeMap<String, String>,
+    problems: &mut SpecFieldErrors,
+) {
+    let reserved: u64 = reserved_mib(config).iter().sum();
+    let limits = (broker.pools_or_default().into_iter().enumerate()).filter_map(|(index, pool)| {
+        let (path, resources) = match pool.resources {
+            Some(own) => (format!("spec.broker.pools[{index}]"), own),
+            None => ("spec.broker".to_owned(), broker.resources.clone()?),
+        };
+        Some((path, resources.limits?.remove("memory")?.0))
+    });
+    for (path, limit) in BTreeMap::from_iter(limits) {
+        // For Kubernetes, a limit of 0 is none.
+        let too_small = 1..=u128::from(reserved) << 20;
+        if size_bytes(&limit).is_some_and(|bytes| too_small.contains(&bytes)) {
+            problems.add(
+                format!("{path}.resources.limits.memory"),
+                format!(
+                    "{limit} is too little, because memoryBudgetBytes and tailRingBytes in spec.broker.config take {reserved}Mi: raise the limit, or lower these keys"
+                ),
+            );
+        }
+    }
+}
