@@ -894,7 +894,7 @@ impl FakeKubeState {
                 self.put(key.clone(), object);
                 respond(200, &self.objects[&key])
             }
-            (&Method::PATCH, there) => {
+            (&Method::PATCH, there) if query.contains("force") => {
                 assert!(
                     query.contains("fieldManager=rocketcluster-operator")
                         && query.contains("force=true"),

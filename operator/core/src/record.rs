@@ -149,7 +149,28 @@ pub(crate) struct AppliedPodSettings {
     pub(crate) config_hashes: Vec<String>,
 }
 
+/// The images that pods have for one spec.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct AppliedVersion {
+    operator_version: String,
+    pub(crate) spec_hash: String,
+    pub(crate) image: Option<String>,
+    tools_image: String,
+    has_tools: bool,
+}
+
 impl AppliedPodSettings {
+    pub(crate) fn version(&self) -> AppliedVersion {
+        AppliedVersion {
+            operator_version: self.operator_version.clone(),
+            spec_hash: self.spec_hash.clone(),
+            image: self.image().map(str::to_owned),
+            tools_image: self.tools_image.clone(),
+            has_tools: self.has_tools(),
+        }
+    }
+
     /// Whether the user asked for the same when both were made.
     pub(crate) fn has_same_spec(&self, other: &Self) -> bool {
         self.spec_hash == other.spec_hash && self.pool_settings == other.pool_settings
@@ -171,7 +192,7 @@ impl AppliedPodSettings {
 
     /// The same settings with the images that our own containers have in `other`. If that has
     /// no tools, they are left out, unless a broker would then start without its restore.
-    pub(crate) fn with_images_of(mut self, other: &Self) -> Self {
+    pub(crate) fn with_images_of(mut self, other: &AppliedVersion) -> Self {
         self.operator_version.clone_from(&other.operator_version);
         // With the same fingerprint, the new images come with an update of the operator, which
         // waits for its turn. Otherwise no spec asks for this mixture.
@@ -180,14 +201,14 @@ impl AppliedPodSettings {
         }
         let pod = self.template.spec.get_or_insert_default();
         if let Some(server) = pod.containers.first_mut() {
-            server.image = other.image().map(str::to_owned);
+            server.image.clone_from(&other.image);
         }
         let image = std::mem::replace(&mut self.tools_image, other.tools_image.clone());
         let is_tool = |container: &Container| is_tool(container, &image);
         let restores =
             (pod.init_containers.iter().flatten()).any(|own| is_tool(own) && own.name == RESTORE);
         for all in std::iter::once(&mut pod.containers).chain(&mut pod.init_containers) {
-            all.retain(|container| !is_tool(container) || restores || other.has_tools());
+            all.retain(|container| !is_tool(container) || restores || other.has_tools);
             for container in all.iter_mut().filter(|container| is_tool(container)) {
                 container.image = Some(other.tools_image.clone());
             }
@@ -237,8 +258,8 @@ pub(crate) struct RolloutRecord {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ComponentRolloutRecord {
     pub(crate) last_good: Option<RevertibleSettings>,
-    /// The fingerprint of the component's spec at that time.
-    pub(crate) last_good_spec: String,
+    /// It stays when a crash puts the last good settings in doubt.
+    pub(crate) last_good_version: Option<AppliedVersion>,
     /// A server has run with another image since, and may have written what the old one cannot
     /// read.
     pub(crate) has_run_other_image: bool,

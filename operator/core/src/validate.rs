@@ -121,8 +121,6 @@ pub struct RolloutFindings {
     pub is_rolled_back: bool,
     /// The rollback concerns more than images, so an update of the operator does not repair it.
     pub has_bad_settings: bool,
-    /// The last good images of the components whose spec is the last good one.
-    pub(crate) images_of_same_spec: BTreeSet<String>,
 }
 
 /// A message did not get through a broker group.

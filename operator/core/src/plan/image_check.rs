@@ -97,7 +97,7 @@ pub(super) fn decide(
         let has_pods = (observed.pods.iter()).any(|pod| names::is_pod_of(&pod.name, &name));
         let old = match own.filter(|_| has_pods) {
             Some(own) => own.applied.clone(),
-            None => new.clone().with_images_of(&old.applied),
+            None => new.clone().with_images_of(&old.applied.version()),
         };
         let images = [
             new.image().zip(old.image()),

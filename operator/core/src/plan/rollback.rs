@@ -265,8 +265,6 @@ pub(super) struct RolloutGuard {
     images: String,
     /// The settings of the spec, in the order of [`COMPONENTS`].
     wanted: [RevertibleSettings; 2],
-    /// Its fingerprints, in the same order.
-    specs: [String; 2],
     /// The fingerprint with which a send check is recorded.
     brokers_spec: String,
     /// The pods that end well when the cause of the rollback is gone.
@@ -279,7 +277,6 @@ impl RolloutGuard {
         let name_servers = observed.records.get(&names::name_server(&cluster.name));
         let mut record = name_servers.map(|r| r.rollout.clone()).unwrap_or_default();
         let wanted = COMPONENTS.map(|component| RevertibleSettings::of(cluster, component));
-        let specs = [&cluster.asked.name_server, &cluster.asked.broker].map(String::clone);
         let images = config_hash(format!("{} {}", wanted[0].image, wanted[1].image).as_bytes());
         let scope = (&cluster.uid, cluster.generation, &cluster.asked);
         let scope = config_hash(format!("{scope:?}").as_bytes());
@@ -319,10 +316,6 @@ impl RolloutGuard {
                 findings.is_rolled_back = true;
                 findings.has_bad_settings |= !good.differs_only_in_images(&wanted[index]);
                 good.clone().restore(cluster, COMPONENTS[index]);
-            } else if own.last_good_spec == specs[index] {
-                findings
-                    .images_of_same_spec
-                    .extend(good.tools_image.iter().chain([&good.image]).cloned());
             }
         }
         cluster.rollout.send_failures = send_check::failures(cluster, observed, &record);
@@ -331,7 +324,6 @@ impl RolloutGuard {
             scope,
             images,
             wanted,
-            specs,
             brokers_spec: cluster.asked.broker.clone(),
             start_checks,
         }
@@ -375,7 +367,7 @@ impl RolloutGuard {
         };
         let mut earlier: Option<Rollback> = None;
         let components = self.record.components.iter_mut().zip(COMPONENTS);
-        for (((own, component), wanted), spec) in components.zip(&self.wanted).zip(&self.specs) {
+        for ((own, component), wanted) in components.zip(&self.wanted) {
             let state = ComponentState {
                 cluster,
                 observed,
@@ -403,7 +395,12 @@ impl RolloutGuard {
                     own.rollback.clone_from(&earlier);
                 }
                 if own.rollback.is_none() {
-                    refusals.extend(own.review(&state, current, spec, [&self.scope, &self.images]));
+                    refusals.extend(own.review(
+                        &state,
+                        current,
+                        applied,
+                        [&self.scope, &self.images],
+                    ));
                 }
             } else {
                 own.suspect = None;
@@ -486,7 +483,7 @@ impl ComponentRolloutRecord {
         &mut self,
         state: &ComponentState<'_>,
         current: RevertibleSettings,
-        spec: &str,
+        applied: &AppliedPodSettings,
         [scope, images]: [&str; 2],
     ) -> Option<RejectedSpecChange> {
         let suspect = self.suspect.take();
@@ -495,16 +492,17 @@ impl ComponentRolloutRecord {
             let fits = text.is_some_and(|text| text.len() <= MAX_SETTINGS_BYTES);
             *self = Self {
                 last_good: fits.then_some(current),
-                last_good_spec: spec.to_owned(),
+                last_good_version: Some(applied.version()),
                 ..Self::default()
             };
             return None;
         }
-        let good = self.last_good.as_ref()?;
         let pods = state.pods();
         let mut changed = pods.iter().filter_map(|wanted| state.current_pod(wanted));
-        self.has_run_other_image |=
-            good.image != current.image && changed.any(|pod| pod.server.is_some());
+        self.has_run_other_image |= self.last_good_version.as_ref()?.image.as_deref()
+            != applied.image()
+            && changed.any(|pod| pod.server.is_some());
+        let good = self.last_good.as_ref()?;
         let needs_other_room = good.resources != current.resources
             || good.pod != current.pod
             || good.changed_group(&current).is_some();

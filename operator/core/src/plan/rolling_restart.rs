@@ -132,9 +132,13 @@ fn restart_order(
     let groups: Vec<ObservedBrokerGroup> = (cluster.broker.groups.keys())
         .map(|group| ObservedBrokerGroup::observe(cluster, observed, *group))
         .collect();
+    // Failover is turned off before a group shrinks, and only while all its brokers are healthy.
+    let needs_new_address = |wanted: &DesiredPod| {
+        (observed.pod(&wanted.pod)).is_some_and(|pod| stale_address(observed, pod).is_some())
+    };
     let mut pods: Vec<DesiredPod> = desired_pods(cluster)
         .into_iter()
-        .filter(|w| !is_surplus_member(cluster, &w.pod))
+        .filter(|w| !is_surplus_member(cluster, &w.pod) || needs_new_address(w))
         .collect();
     // A stable sort, so that the rest of the order is kept: name servers, then group by group.
     pods.sort_by_cached_key(|w| {

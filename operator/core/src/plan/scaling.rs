@@ -28,7 +28,7 @@ use protocol::body::{TopicConfig, UnreadMessages};
 use self::lost::{LostBrokerGroupEntry, MIN_ABSENCE_SECONDS};
 use super::gate::{GatedStep, SafetyGate, StepBlocker, StepRisk, may_take_messages};
 use super::group::ObservedBrokerGroup;
-use super::{ObservedCluster, parallel_restart, retention};
+use super::{ObservedClaim, ObservedCluster, parallel_restart, retention};
 use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, ScaleInSpec, ScaleInStep};
 use crate::names;
 use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
@@ -279,7 +279,12 @@ pub(super) fn scale(
                 .contains_key(&name)
                 .then_some(recorded.is_some()))
             .or_else(|| Some(observed.claim_record(&name)?.is_closed));
-            let joins = was_closed.unwrap_or(!running.is_empty() || !wanted.contains(&group));
+            let mut records = observed
+                .claims
+                .values()
+                .filter_map(ObservedClaim::kept_record);
+            let others_have_run = !running.is_empty() || records.next().is_some();
+            let joins = was_closed.unwrap_or(others_have_run || !wanted.contains(&group));
             joins.then_some(BrokerGroupCloseReason::Joining)
         }
     };

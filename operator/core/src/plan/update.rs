@@ -2,17 +2,18 @@
 //!
 //! The record of a StatefulSet says what its pod template and configuration were made from. If the
 //! new version builds something else although the user asks for the same, the old template and
-//! files stay. A change of the spec brings the new ones along if the pods restart for it anyway.
+//! files stay. A change of the spec brings the new ones along if the pods restart for it anyway,
+//! unless it reverts one that has not worked.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use kube::ResourceExt as _;
 
-use super::ObservedCluster;
+use super::{ObservedCluster, target_revision};
 use crate::build::{DesiredKubeObjects, build, config_hash, with_dynamic_part};
 use crate::names;
-use crate::record::{AppliedPodSettings, StatefulSetRecord, config_hashes};
+use crate::record::{AppliedPodSettings, AppliedVersion, StatefulSetRecord, config_hashes};
 use crate::upgrade_queue::PendingUpgrade;
 use crate::validate::ValidatedClusterSpec;
 
@@ -41,16 +42,19 @@ pub(super) fn build_effective(
         let Some(built) = objects.records.get_mut(&name) else {
             continue;
         };
-        // A new group waits with the others.
-        let like_others = || {
-            let other = observed.other_group_record(&cluster.name, &name)?;
-            Some(Cow::Owned(StatefulSetRecord {
-                applied: built.applied.clone().with_images_of(&other.applied),
+        let with_version = |version: &AppliedVersion| {
+            Cow::Owned(StatefulSetRecord {
+                applied: built.applied.clone().with_images_of(version),
                 ..StatefulSetRecord::default()
-            }))
+            })
         };
-        let own = observed.records.get(&name).map(Cow::Borrowed);
-        let Some(live) = own.or_else(like_others) else {
+        let live = if let Some(own) = observed.records.get(&name) {
+            reverted_version(cluster, observed, &name, &built.applied)
+                .map_or(Cow::Borrowed(own), with_version)
+        } else if let Some(other) = observed.other_group_record(&cluster.name, &name) {
+            // A new group waits with the others.
+            with_version(&other.applied.version())
+        } else {
             continue;
         };
         let new_files = map.data.get_or_insert_default();
@@ -61,16 +65,7 @@ pub(super) fn build_effective(
             continue;
         }
         let pending = Some(fingerprint(cluster, new));
-        // After a rollback, the pods of a reverted spec would restart only for the new images.
-        let is_reverted = || {
-            let images = &cluster.rollout.images_of_same_spec;
-            old.image().is_some_and(|image| images.contains(image))
-                && new.has_tools() == old.has_tools()
-                && (!old.has_tools() || images.contains(&old.tools_image))
-                && new.config_hashes == hashes
-                && new.clone().with_images_of(old).template == old.template
-        };
-        if !new.has_same_spec(old) && live.pending_update != pending && !is_reverted() {
+        if !new.has_same_spec(old) && live.pending_update != pending {
             continue;
         }
         set.spec.get_or_insert_default().template = old.template.clone();
@@ -89,6 +84,34 @@ pub(super) fn build_effective(
         });
     }
     (objects, update)
+}
+
+/// The last good version of a StatefulSet, if the spec has just returned to what it was then, and
+/// no server has run with another image since.
+fn reverted_version<'a>(
+    cluster: &ValidatedClusterSpec,
+    observed: &'a ObservedCluster,
+    stateful_set: &str,
+    built: &AppliedPodSettings,
+) -> Option<&'a AppliedVersion> {
+    let name_servers = names::name_server(&cluster.name);
+    let components = &observed.records.get(&name_servers)?.rollout.components;
+    let rollout = &components[usize::from(stateful_set != name_servers)];
+    let (good, live) = (
+        rollout.last_good_version.as_ref()?,
+        observed.records.get(stateful_set)?,
+    );
+    // The record is one reconcile behind.
+    let runs_other_image = || {
+        let revision = target_revision(observed.stateful_set(stateful_set));
+        live.applied.image() != good.image.as_deref()
+            && (observed.pods.iter()).any(|pod| pod.server.is_some() && pod.revision == revision)
+    };
+    let is_reverted = built.spec_hash == good.spec_hash
+        && built.spec_hash != live.applied.spec_hash
+        // Otherwise the pods have never got the change.
+        && live.pending_update != Some(fingerprint(cluster, built));
+    (is_reverted && !rollout.has_run_other_image && !runs_other_image()).then_some(good)
 }
 
 /// Gives the console the image of the brokers' tools, or else the version of the name servers. Both

@@ -23,7 +23,9 @@ pub(super) enum GroupSendState {
     Writable,
     /// Not yet, but it will without a change of the spec.
     Pending,
-    /// It is fenced, being removed, or given up.
+    /// Not now, and restarts do not wait for it, because it has an ignored pod.
+    Ignored,
+    /// It is fenced or being removed.
     Closed,
 }
 
@@ -54,7 +56,7 @@ impl SafetyGate<'_> {
             } else if group.takes_messages(self.observed) {
                 GroupSendState::Writable
             } else if pods.any(|pod| pod.ignored) {
-                GroupSendState::Closed
+                GroupSendState::Ignored
             } else {
                 GroupSendState::Pending
             }
@@ -87,7 +89,12 @@ impl SafetyGate<'_> {
     /// A group that will take messages later, if `group` has queues that no other replaces now.
     /// Groups of the spec come first.
     fn awaited_group(&self, group: i32) -> Option<i32> {
-        let others = (self.groups_in(GroupSendState::Pending)).filter(|other| *other != group);
+        self.needed_group(group, GroupSendState::Pending)
+    }
+
+    /// The same among the groups in this state.
+    fn needed_group(&self, group: i32, state: GroupSendState) -> Option<i32> {
+        let others = self.groups_in(state).filter(|other| *other != group);
         let pending =
             others.min_by_key(|other| !self.cluster.broker.desired_groups.contains(other))?;
         let is_replaced = self.writable_topics(group).is_some_and(|mut topics| {
@@ -230,10 +237,10 @@ impl SafetyGate<'_> {
                 "take a broker out of spec.broker.fenced, or add the group to the spec again",
             );
         }
-        match self
-            .awaited_group(group)
-            .filter(|other| staying.contains(other))
-        {
+        // Unlike a restart, this takes the queues away for good.
+        let states = [GroupSendState::Pending, GroupSendState::Ignored].into_iter();
+        let mut needed = states.filter_map(|state| self.needed_group(group, state));
+        match needed.find(|other| staying.contains(other)) {
             Some(other) => StepRisk::LastWritableQueue
                 .waits(format!("{} takes no messages yet", self.name(other))),
             None => self.close_keeps_listeners(group),

@@ -391,15 +391,14 @@ fn a_group_that_is_added_while_nothing_runs_gets_the_topics() {
         history.change("hibernated", json!(true)).await?;
         history.change("broker.groups", json!(2)).await
     });
-    for is_begun in [false, true] {
+    for steps in [0, 1, STEPS] {
         play("multi-master", json!({}), async |history| {
-            if is_begun {
-                history.limit_pods(0);
-                history.change("broker.groups", json!(2)).await?;
+            history.limit_pods(0);
+            history.edit_spec("broker.groups", json!(2));
+            for _ in 0..steps {
+                history.step(STEP_TIME).await?;
             }
-            let mut spec = history.spec();
-            spec["broker"]["groups"] = json!(2);
-            history.recreate_cluster(spec)
+            history.recreate_cluster(history.spec())
         });
     }
 }
@@ -687,5 +686,46 @@ fn a_restore_does_not_act_again_on_kept_volumes() {
         }
         assert!(history.cluster()["status"]["restoredAt"].is_null());
         Ok(())
+    });
+}
+
+#[test]
+fn a_change_that_is_reverted_before_its_rollback_brings_no_update() {
+    let manual = json!({"updates": {"policy": "Manual", "skipImageCheck": true}});
+    for steps in 1..STEPS {
+        play("single-master", manual.clone(), async |history| {
+            history.upgrade_operator();
+            history.edit_spec("image.tag", json!("crashes"));
+            for _ in 0..steps {
+                history.step(STEP_TIME).await?;
+            }
+            history.edit_spec("image", Value::Null);
+            history.come_to_rest().await?;
+            assert_eq!(history.tags(), ["v1".to_owned()].into(), "{steps}");
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn the_last_group_that_takes_sends_stays_open_although_the_other_has_an_ignored_pod() {
+    play(
+        "2m-2s-sync",
+        json!({"broker": {"groups": 2}}),
+        async |history| {
+            history.ignore_lost_pod("demo-broker-0-1").await?;
+            history.change("broker.groups", json!(1)).await
+        },
+    );
+}
+
+#[test]
+fn a_surplus_member_with_a_new_service_does_not_keep_failover_on() {
+    let patch =
+        json!({"nameServer": {"replicas": 3}, "broker": {"failover": {}, "replicasPerGroup": 3}});
+    play("2m-2s-sync", patch, async |history| {
+        history.delete("services", "demo-broker-0-2");
+        history.edit_spec("broker.replicasPerGroup", Value::Null);
+        history.change("broker.failover", Value::Null).await
     });
 }

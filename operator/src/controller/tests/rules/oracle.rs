@@ -87,8 +87,6 @@ pub(super) struct HistoryModel {
     pub(super) may_remove_pods: bool,
     /// A group has lost all its volumes since then, and the topics that were made by hand.
     has_lost_volumes: bool,
-    /// A group has got its first claims since the last reconcile.
-    has_unseen_claims: bool,
     /// Groups that were added without old volumes, and have never had a pod.
     pub(super) unused_groups: BTreeSet<String>,
     /// The rollbacks of the current spec.
@@ -132,8 +130,6 @@ impl HistoryModel {
         self.knows_tenant_user = false;
         self.volumes.clear();
         self.unused_groups.clear();
-        // Nothing says that such a group was new (`docs/limitations.md`).
-        self.has_lost_volumes |= self.has_unseen_claims;
     }
 }
 
@@ -359,7 +355,6 @@ impl History {
             }
         }
         self.note_unused_groups(before, after);
-        self.model.has_unseen_claims &= !has_succeeded || self.spec()["paused"] == true;
         let degraded = self.condition("Degraded");
         if let Some(message) = degraded["message"].as_str().filter(|_| has_succeeded) {
             let is_rolled_back = message.contains("their last good settings");
@@ -500,7 +495,9 @@ impl History {
                 let broker = &spec["broker"];
                 names(&broker["fenced"], &first) || broker["scaleIn"]["lostBrokerGroups"].is_array()
             };
+            let waits_for_topics = self.model.has_lost_volumes && self.is_wanted_open(set);
             if facts.pods.get(&first).is_some_and(|pod| pod.is_read_only)
+                && !waits_for_topics
                 && !self.may_move(topic)
                 && !self.any_spec(is_asked)
             {
@@ -621,8 +618,6 @@ impl History {
         for set in (0..=MAX_GROUP).map(|group| format!("demo-broker-{group}")) {
             let now = state.volumes_of(&set);
             let before = self.model.volumes.insert(set.clone(), now.clone());
-            self.model.has_unseen_claims |=
-                !now.is_empty() && before.as_ref().is_some_and(BTreeSet::is_empty);
             if now.is_empty() || before.is_some_and(|b| !b.is_empty() && b.is_disjoint(&now)) {
                 let tables = state.stores.tables.get(&set);
                 self.model.has_lost_volumes |= (state.all_of("statefulsets"))
@@ -894,7 +889,6 @@ impl History {
     /// With the policy `Manual`, a change that fails and is reverted brings no update, whenever the
     /// operator is upgraded meanwhile.
     pub(super) async fn check_failed_change(&mut self) -> Checked {
-        const MAX_STEPS_TO_FAIL: usize = 30;
         let mistakes = [
             ("image.tag", json!("bad")),
             ("image.tag", json!("crashes")),
@@ -907,16 +901,7 @@ impl History {
         self.some_steps(8).await?;
         self.log.push("the operator is upgraded".to_owned());
         self.upgrade_operator();
-        for _ in 0..MAX_STEPS_TO_FAIL {
-            // A rollback takes effect in the step after its report. An earlier revert restarts pods,
-            // and so brings the update along like any such change.
-            let has_failed = self.condition("Stalled")["status"] == "True";
-            self.step(STEP_TIME).await?;
-            if has_failed {
-                break;
-            }
-        }
-        self.some_steps(8).await?;
+        self.some_steps(12).await?;
         self.pick(&UPDATE_INTERRUPTIONS).unwrap()(self);
         self.some_steps(4).await?;
         self.log.push("the change is reverted".to_owned());
