@@ -18,7 +18,7 @@ use kube::{Api, Resource, ResourceExt};
 use operator_core::api::{RocketCluster, VolumeRetentionPolicy};
 use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY, MANAGED_BY, labels};
 use operator_core::names;
-use operator_core::plan::{ObservedCluster, effective_security};
+use operator_core::plan::{ObservedClaim, ObservedCluster, effective_security};
 use operator_core::security::{self, SecretData};
 use operator_core::validate::{PasswordRotation, ValidatedClusterSpec};
 use operator_executor::ClusterAdmin;
@@ -139,6 +139,8 @@ pub(super) async fn cluster_admin(
         cluster,
         validated,
         api: Api::namespaced(context.client.clone(), namespace),
+        keeps_volumes: validated.broker.storage.when_deleted == VolumeRetentionPolicy::Retain
+            || observed.claims.values().any(ObservedClaim::is_left_behind),
         has_changed_certificate: AtomicBool::new(false),
     };
     let Some(identity) = secrets.identity(observed).await? else {
@@ -202,6 +204,8 @@ struct SecretReconciler<'a> {
     cluster: &'a RocketCluster,
     validated: &'a ValidatedClusterSpec,
     api: Api<Secret>,
+    /// A volume of a broker will outlive the cluster.
+    keeps_volumes: bool,
     /// This reconcile has changed the servers' TLS Secret.
     has_changed_certificate: AtomicBool,
 }
@@ -370,12 +374,11 @@ impl SecretReconciler<'_> {
 
     /// Kubernetes deletes a Secret with its owner.
     fn owners(&self) -> Vec<OwnerReference> {
-        let policy = self.validated.broker.storage.when_deleted;
         let owner = self.cluster.controller_owner_ref(&());
-        Vec::from_iter(owner.filter(|_| policy == VolumeRetentionPolicy::Delete))
+        Vec::from_iter(owner.filter(|_| !self.keeps_volumes))
     }
 
-    /// Lets a Secret that the operator made follow `storage.whenDeleted` of the brokers.
+    /// Lets a Secret that the operator made stay as long as the brokers' volumes.
     async fn set_owners(&self, secret: &Secret) -> Result<(), Error> {
         let label = |key: &str| secret.labels().get(key).map(String::as_str);
         let is_ours = label(LABEL_CLUSTER) == Some(self.validated.name.as_str())

@@ -419,6 +419,7 @@ fn observed_pod(pod: &Pod) -> ObservedPod {
             .as_ref()
             .and_then(|status| status.host_ip.clone()),
         revision: pod.labels().get("controller-revision-hash").cloned(),
+        image: (pod.spec.as_ref()).and_then(|spec| spec.containers.first()?.image.clone()),
         ready: condition(pod, "Ready").is_some_and(|c| c.status == "True"),
         ready_changed: condition(pod, "Ready")
             .and_then(|c| Some(c.last_transition_time.as_ref()?.0)),

@@ -81,7 +81,7 @@ impl ManifestTopicsGroupsAndUsers {
             }
             let rebalanced = Vec::from_iter(cluster.broker.rebalance_topics.clone());
             // Nothing is recorded here, so ordered topics stay where the brokers have them.
-            let placements = &mut topics::TopicPlacements::new();
+            let placements = &mut BTreeMap::new();
             topics::place_ordered_topics(placements, declarations, &mut brokers, &rebalanced);
             let plan = topics::plan(kind, declarations, &brokers, &gone);
             for deletion in &plan.deletions {

@@ -193,7 +193,12 @@ impl ObservedBrokerGroup {
             }
             self.brokers.push(broker);
         }
-        self.lacks_copies = cluster.mode == ClusterMode::MasterSlaveSync
+        // After a change of the mode, a master keeps its role until it restarts.
+        let report = pods.first().and_then(|&(_, pod)| pod?.server.as_ref());
+        let role = report.and_then(|report| report.values.get("brokerRole"));
+        let is_synchronous = cluster.mode == ClusterMode::MasterSlaveSync
+            || role.is_some_and(|role| role == "SYNC_MASTER");
+        self.lacks_copies = is_synchronous
             && self.brokers.len() > 1
             && self.brokers[1..].iter().all(|b| b.in_sync == Some(false));
         let serves = |pod: &&ObservedPod| {

@@ -239,6 +239,8 @@ pub struct ObservedPod {
     pub node_ip: Option<String>,
     /// Revision of the pod template from which it was created.
     pub revision: Option<String>,
+    /// The image of its server.
+    pub image: Option<String>,
     pub ready: bool,
     /// When `ready` last changed, if that is known.
     pub ready_changed: Option<Timestamp>,

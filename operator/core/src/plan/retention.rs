@@ -47,6 +47,11 @@ impl ObservedClaim {
         annotations.any(|all| all.contains_key(ANNOTATION_RELEASED))
     }
 
+    /// Whether its group was removed with `whenScaled: Retain`, so that only a person deletes it.
+    pub fn is_left_behind(&self) -> bool {
+        self.is_released() && !self.is_terminating() && self.owners().next().is_none()
+    }
+
     fn owners(&self) -> impl Iterator<Item = &OwnerReference> {
         self.metadata.owner_references.iter().flatten()
     }

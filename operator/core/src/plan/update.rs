@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use kube::ResourceExt as _;
 
-use super::{ObservedCluster, target_revision};
+use super::ObservedCluster;
 use crate::build::{DesiredKubeObjects, build, config_hash, with_dynamic_part};
 use crate::names;
 use crate::record::{AppliedPodSettings, AppliedVersion, StatefulSetRecord, config_hashes};
@@ -96,16 +96,19 @@ fn reverted_version<'a>(
 ) -> Option<&'a AppliedVersion> {
     let name_servers = names::name_server(&cluster.name);
     let components = &observed.records.get(&name_servers)?.rollout.components;
-    let rollout = &components[usize::from(stateful_set != name_servers)];
+    let is_broker = stateful_set != name_servers;
+    let rollout = &components[usize::from(is_broker)];
     let (good, live) = (
         rollout.last_good_version.as_ref()?,
         observed.records.get(stateful_set)?,
     );
     // The record is one reconcile behind.
     let runs_other_image = || {
-        let revision = target_revision(observed.stateful_set(stateful_set));
+        let mut servers = observed.pods.iter().filter(|pod| pod.server.is_some());
         live.applied.image() != good.image.as_deref()
-            && (observed.pods.iter()).any(|pod| pod.server.is_some() && pod.revision == revision)
+            && servers.any(|pod| {
+                names::group_of(&pod.name).is_some() == is_broker && pod.image != good.image
+            })
     };
     let is_reverted = built.spec_hash == good.spec_hash
         && built.spec_hash != live.applied.spec_hash

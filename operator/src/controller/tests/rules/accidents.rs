@@ -729,3 +729,27 @@ fn a_surplus_member_with_a_new_service_does_not_keep_failover_on() {
         history.change("broker.failover", Value::Null).await
     });
 }
+
+#[test]
+fn a_master_without_its_slave_takes_no_sends_until_it_restarts_in_another_mode() {
+    play(
+        "2m-2s-sync",
+        json!({"broker": {"groups": 2}}),
+        async |history| {
+            history.fake.lose_node_of(&["demo-broker-1-1"]);
+            history.change("mode", json!("multi-master")).await
+        },
+    );
+}
+
+#[test]
+fn secrets_stay_with_the_kept_volume_of_a_removed_group() {
+    let broker = json!({"groups": 2, "storage": {"whenDeleted": "Delete"}});
+    let patch = json!({"security": {"authentication": {}}, "broker": broker});
+    play("multi-master", patch, async |history| {
+        history.change("broker.groups", json!(1)).await?;
+        let secrets = history.secrets_in_use();
+        history.recreate_cluster(history.spec())?;
+        history.check_secrets_outlive_volumes(&secrets)
+    });
+}
