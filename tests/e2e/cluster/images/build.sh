@@ -1,6 +1,7 @@
 #!/bin/bash
 # The pause image that every pod needs, as an archive in $STATE/images; "demo": also busybox (with fetch) and httpd for check.sh.
 set -e
+# shellcheck source=SCRIPTDIR/../env.sh
 . "$(dirname "$0")/../env.sh"
 src=$here/images; out=$BIN/../images; mkdir -p "$out" "$STATE/images"
 T=$(mktemp -d); trap 'rm -rf "$T"' EXIT
