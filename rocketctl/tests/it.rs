@@ -381,6 +381,25 @@ fn a_new_broker_group_gets_the_topics_and_a_share_of_the_sends() {
 }
 
 #[test]
+fn pools_give_their_numbers_to_the_groups() {
+    let f = LocalClusterFixture::new();
+    let up = |pools: &str| {
+        let spec = format!(
+            "{{mode: multi-master, nameServer: {{replicas: 1}}, broker: {{pools: [{pools}]}}}}"
+        );
+        f.up(&f.file(&spec), &[]);
+    };
+    up("{name: small, groups: 1}");
+    f.ok(&["topic", "create", "orders"]);
+    up("{name: small, groups: 1}, {name: large, firstGroup: 10, groups: 1}");
+    assert_eq!(f.pod("demo-broker-10-0")["phase"], "Ready");
+    assert_eq!(f.pods().len(), 3);
+    eventually_blocking("a route to the new pool", || {
+        f.ok(&["topic", "route", "orders"]).contains("broker-10")
+    });
+}
+
+#[test]
 fn brokers_that_refuse_the_supervisor_are_changed_by_restarts() {
     let f = LocalClusterFixture::new();
     let up = |groups: u32, config: &str| {

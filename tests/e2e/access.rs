@@ -12,7 +12,7 @@ use remoting::tls::{TlsContext, TlsSettings};
 use remoting::{ClientConfig, RemotingClient};
 use serde_json::json;
 
-use crate::clients::JAVA;
+use crate::clients::{JAVA, TrafficReport};
 use crate::kubernetes::{
     REQUEST_TIMEOUT, TestNamespace, expect_error_contains, pod_incarnations, wait_until,
 };
@@ -119,8 +119,8 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> 
     }
     clients.expect_rejected(&outside.0, "outside").await?;
     clients.produce(NAMESRV, "own", 1).await?;
-    for flow in flows {
-        flow.end().await?;
+    for (listener, flow) in ["outside", "inside"].into_iter().zip(flows) {
+        check_routes(&status.brokers, listener, &flow.end().await?, |port| port)?;
     }
 
     // The same with gRPC, whose clients connect to the addresses that a broker tells them.
@@ -129,13 +129,38 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> 
         clients.exchange_plain_grpc(&inside.1, "grpc-inside", MESSAGES),
         clients.exchange_plain_grpc(&outside.1, "grpc-outside", 1),
     );
-    ensure!([from_outside?.acked, from_inside?.acked] == [u64::from(MESSAGES); 2]);
+    let (from_outside, from_inside) = (from_outside?, from_inside?);
+    ensure!([from_outside.acked, from_inside.acked] == [u64::from(MESSAGES); 2]);
+    check_routes(&status.brokers, "outside", &from_outside, |port| port - 1)?;
+    check_routes(&status.brokers, "inside", &from_inside, |_| 8081)?;
     ensure!(refused.is_err(), "a plain gRPC client was served");
     let own = status.grpc.context("no address for gRPC")?.address;
     clients
         .exchange_grpc(&own, "grpc-own", MESSAGES)
         .await
         .map(drop)
+}
+
+/// A client has sent only to the addresses of its listener. `port_of` gives the port of its protocol
+/// for the main port of a broker.
+fn check_routes(
+    brokers: &[BrokerStatus],
+    listener: &str,
+    report: &TrafficReport,
+    port_of: fn(u16) -> u16,
+) -> Result<()> {
+    let mut own = BTreeSet::new();
+    for broker in brokers {
+        let address = &broker.listener_addresses[listener];
+        let (host, port) = address.rsplit_once(':').context("no port")?;
+        own.insert(format!("{host}:{}", port_of(port.parse()?)));
+    }
+    let used = &report.broker_addresses;
+    ensure!(
+        !used.is_empty() && used.is_subset(&own),
+        "the listener {listener} has {own:?}, but its client has used {used:?}"
+    );
+    Ok(())
 }
 
 /// Volumes grow under load. No pod restarts and no volume is replaced, although volumes are deleted

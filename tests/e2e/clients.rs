@@ -1,6 +1,6 @@
 //! Unmodified clients in a pod, which act as an application in the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -47,7 +47,7 @@ pub(crate) struct ClientPod {
 }
 
 /// The numbers that a client reports.
-#[derive(Deserialize, Clone, Copy, Debug)]
+#[derive(Deserialize, Clone, Debug)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct TrafficReport {
     pub(crate) acked: u64,
@@ -68,6 +68,9 @@ pub(crate) struct TrafficReport {
     /// The longest time between two acknowledgements.
     #[serde(default)]
     pub(crate) longest_gap_ms: u64,
+    /// Where the producer's routes have led its sends since its start.
+    #[serde(default)]
+    pub(crate) broker_addresses: BTreeSet<String>,
     /// Time from the client's start to its first message.
     #[serde(skip)]
     pub(crate) start_ms: u64,
@@ -84,6 +87,7 @@ impl TrafficReport {
             disordered: next.disordered,
             rewritten: next.rewritten,
             longest_gap_ms: self.longest_gap_ms.max(next.longest_gap_ms),
+            broker_addresses: next.broker_addresses,
             start_ms: self.start_ms.max(next.start_ms),
         }
     }

@@ -164,7 +164,7 @@ async fn serve_and_roll(
     space
         .world
         .stats
-        .add(mode, "new image, every pod restarted", report);
+        .add(mode, "new image, every pod restarted", report.clone());
     check_send_gap(GAP, &report)
 }
 
@@ -255,7 +255,7 @@ pub(crate) async fn a_lost_master_is_read_from_its_slave(space: TestNamespace) -
     space.world.stats.add(
         "2m-2s-sync",
         "a master's pod killed and kept away while its slave was read",
-        report,
+        report.clone(),
     );
     check_send_gap(GAP, &report)
 }

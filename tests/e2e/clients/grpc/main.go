@@ -4,8 +4,11 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
+	"maps"
 	"os"
+	"slices"
 	"strconv"
 	"time"
 
@@ -41,10 +44,15 @@ func exchange(endpoint, topic string, count int) error {
 	}
 	defer producer.GracefulStop()
 	missing := map[string]bool{}
+	addresses := map[string]bool{}
 	for n := range count {
 		body := fmt.Sprint(n)
-		if _, err := producer.Send(context.Background(), &rmq.Message{Topic: topic, Body: []byte(body)}); err != nil {
+		receipts, err := producer.Send(context.Background(), &rmq.Message{Topic: topic, Body: []byte(body)})
+		if err != nil {
 			return err
+		}
+		for _, address := range receipts[0].Endpoints.GetAddresses() {
+			addresses[fmt.Sprintf("%s:%d", address.GetHost(), address.GetPort())] = true
 		}
 		missing[body] = true
 	}
@@ -61,8 +69,8 @@ func exchange(endpoint, topic string, count int) error {
 			last = time.Now()
 		}
 	}
-	fmt.Printf("{\"acked\":%d,\"missing\":%d}\n", count, len(missing))
-	return nil
+	report := map[string]any{"acked": count, "missing": len(missing), "brokerAddresses": slices.Sorted(maps.Keys(addresses))}
+	return json.NewEncoder(os.Stdout).Encode(report)
 }
 
 func main() {

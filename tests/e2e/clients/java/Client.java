@@ -12,6 +12,7 @@ import org.apache.rocketmq.client.consumer.listener.ConsumeConcurrentlyStatus;
 import org.apache.rocketmq.client.consumer.listener.ConsumeOrderlyStatus;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerConcurrently;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerOrderly;
+import org.apache.rocketmq.client.impl.MQClientManager;
 import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.client.producer.LocalTransactionState;
 import org.apache.rocketmq.client.producer.SendResult;
@@ -60,6 +61,8 @@ public class Client {
     /** Per queue: offset, and the message that was read there. */
     static final Map<String, ConcurrentSkipListMap<Long, String>> queues = new ConcurrentHashMap<>();
     static final AtomicInteger rewritten = new AtomicInteger();
+    /** The addresses that the producer's routes had for the brokers that answered, as JSON strings. */
+    static final Set<String> brokerAddresses = new TreeSet<>();
     static int refused = 0, sent = 0;
     static long longestGapMs = 0, lastAcked = System.nanoTime();
     /** What was counted when the last phase ended. */
@@ -258,6 +261,8 @@ public class Client {
                     case "transaction" -> producer.sendMessageInTransaction(message, number);
                     default -> producer.send(message);
                 };
+                String address = MQClientManager.getInstance().getOrCreateMQClientInstance(producer).findBrokerAddressInPublish(result.getMessageQueue().getBrokerName());
+                if (address != null) brokerAddresses.add('"' + address + '"');
                 if (result.getSendStatus() == SendStatus.SEND_OK) break;
                 System.err.println("send: " + result);
             } catch (org.apache.rocketmq.client.exception.MQClientException | org.apache.rocketmq.remoting.exception.RemotingException
@@ -305,8 +310,8 @@ public class Client {
 
     /** Since the last phase ended; what is missing or out of place is of the whole run. */
     static String counted(int missing) {
-        return String.format("{\"acked\": %d, \"missing\": %d, \"duplicates\": %d, \"disordered\": %d, \"rewritten\": %d, \"refused\": %d, \"longestGapMs\": %d}",
-            acked.size() - ackedBefore, missing, duplicates.get() - duplicatesBefore, disordered(), rewritten.get(), refused - refusedBefore, longestGapMs);
+        return String.format("{\"acked\": %d, \"missing\": %d, \"duplicates\": %d, \"disordered\": %d, \"rewritten\": %d, \"refused\": %d, \"longestGapMs\": %d, \"brokerAddresses\": %s}",
+            acked.size() - ackedBefore, missing, duplicates.get() - duplicatesBefore, disordered(), rewritten.get(), refused - refusedBefore, longestGapMs, brokerAddresses);
     }
 
     static void report(Set<String> missing) {
