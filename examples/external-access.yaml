@@ -1,5 +1,5 @@
 # Clients outside of Kubernetes (docs/operations.md). Their name server is
-#   kubectl get rocketcluster demo -o jsonpath='{.status.listeners[0].nameServers}'
+#   kubectl get rocketcluster demo -o jsonpath='{.status.listeners[?(@.name=="external")].nameServers}'
 # Everybody who reaches the nodes can use this cluster: see security.yaml.
 apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster

@@ -30,6 +30,7 @@ use operator_core::plan::{
     ObservedRaftMember, ObservedRaftPeer, ObservedServerStatus, ObservedSlave,
     PlannedMembershipChange, ReplicationStatus,
 };
+use operator_core::record::ANNOTATION_RECORD;
 use operator_core::validate::OperatorDefaults;
 use operator_executor::{AdminRequestError, ClusterAdmin, is_master};
 use protocol::controller::ReplicaActivityInEpoch;
@@ -258,6 +259,13 @@ impl FakeKube {
                 }
                 if plural == "services" && object["spec"]["clusterIP"] != "None" {
                     object["spec"]["clusterIP"] = Value::Null;
+                }
+                // Volumes are named after the uids of their claims.
+                let annotations = object["metadata"].get_mut("annotations");
+                if let Some(text) = annotations.and_then(|all| all.get_mut(ANNOTATION_RECORD)) {
+                    let mut record: Value = serde_json::from_str(text.as_str().unwrap()).unwrap();
+                    record["volumes"] = json!(record["volumes"].as_array().map(Vec::len));
+                    *text = record;
                 }
                 let status = object["status"].take();
                 object["conditions"] = status["conditions"]

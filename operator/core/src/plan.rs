@@ -328,7 +328,14 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         (observed.pod(name)).map_or(is_surplus, |pod| !pod.ready && (pod.ignored || is_surplus))
     });
     scaling::lost::record(&cluster, observed, &mut objects);
-    let claim_updates = retention::apply(&cluster, observed, scaling.released, &mut objects);
+    let last_good = guard.last_good_versions();
+    let claim_updates = retention::apply(
+        &cluster,
+        observed,
+        scaling.released,
+        &last_good,
+        &mut objects,
+    );
     let grow = keep_claims(&cluster, &mut objects, observed, &mut refusals);
     refusals.extend(
         observed

@@ -53,6 +53,9 @@ pub struct StatefulSetRecord {
     /// The broker group was created open and without volumes, and no pod was seen ready since.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) awaits_first_start: bool,
+    /// The PersistentVolumes that have the topics of the broker group.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) volumes: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failover_stage: FailoverStage,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -112,20 +115,30 @@ impl StatefulSetRecord {
 
 /// The part of a broker group's record that outlives the cluster. A claim gets it when its group
 /// has run and its own pod has started.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ClaimRecord {
     pub(crate) replicas: i32,
+    pub(crate) pool: BrokerPool,
+    /// Name servers, then brokers.
+    pub(crate) versions: [ComponentVersions; 2],
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failover_stage: FailoverStage,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_closed: bool,
+    /// The group has lost all its volumes, and has yet to get the topics of the other groups.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) lacks_metadata: bool,
     /// From the record of the name servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) controllers: Option<i32>,
 }
 
 impl ClaimRecord {
+    pub(crate) fn exists(meta: &ObjectMeta) -> bool {
+        annotation(meta).is_some()
+    }
+
     pub(crate) fn read(meta: &ObjectMeta) -> Option<Self> {
         serde_json::from_str(annotation(meta)?).ok()
     }
@@ -141,6 +154,9 @@ pub(crate) struct AppliedPodSettings {
     /// The rest of what the user asks for these pods.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) pool_settings: PoolPodSettings,
+    /// How far they are with failover and with a migration.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) stages: Vec<String>,
     /// Without the defaults that the API server adds. A new image gets here only after its check.
     pub(crate) template: PodTemplateSpec,
     /// The image of `rocketctl` that belongs to this template, also if no container has it.
@@ -160,6 +176,25 @@ pub(crate) struct AppliedVersion {
     has_tools: bool,
 }
 
+/// The images that the name servers or the brokers had when their cluster was deleted.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ComponentVersions {
+    pub(crate) applied: AppliedVersion,
+    /// `None` if a server has run with another image since.
+    pub(crate) last_good: Option<AppliedVersion>,
+}
+
+impl ComponentVersions {
+    /// The one to start with: the last good one if the spec has returned to what it was then.
+    pub(crate) fn for_spec(self, spec_hash: &str) -> AppliedVersion {
+        let is_reverted = |good: &AppliedVersion| {
+            good.spec_hash == spec_hash && self.applied.spec_hash != spec_hash
+        };
+        self.last_good.filter(is_reverted).unwrap_or(self.applied)
+    }
+}
+
 impl AppliedPodSettings {
     pub(crate) fn version(&self) -> AppliedVersion {
         AppliedVersion {
@@ -173,7 +208,9 @@ impl AppliedPodSettings {
 
     /// Whether the user asked for the same when both were made.
     pub(crate) fn has_same_spec(&self, other: &Self) -> bool {
-        self.spec_hash == other.spec_hash && self.pool_settings == other.pool_settings
+        self.spec_hash == other.spec_hash
+            && self.pool_settings == other.pool_settings
+            && self.stages == other.stages
     }
 
     /// The image of the server.

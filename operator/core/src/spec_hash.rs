@@ -62,7 +62,7 @@ impl SpecHash {
         }));
         let BootstrapSpec {
             restore,
-            // `build::migration` adds it to the fingerprint, with the stage of the group.
+            // Each group records its own stage.
             migration: _,
         } = bootstrap.clone().unwrap_or_default();
         let pools = broker.pools.iter();
@@ -126,7 +126,7 @@ fn broker_fields(spec: &BrokerSpec, restore: Option<&RestoreSpec>) -> Value {
         scale_in: _,
         rebalance_topics: _,
         replicas_per_group: _,
-        // It reaches the pods in steps, and `build::failover` adds the step to the fingerprint.
+        // It reaches the pods in steps, and each StatefulSet records its own stage.
         failover: _,
         fenced: _,
         disruption_budget: _,

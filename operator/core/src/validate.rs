@@ -169,6 +169,9 @@ pub struct ValidatedBrokerSpec {
     pub staged: BTreeMap<i32, i32>,
     /// Groups that take no new messages, with the reason. Only [`crate::plan`] sets this.
     pub closed: BTreeMap<i32, BrokerGroupCloseReason>,
+    /// Groups that have lost all their volumes, and lack topics of the others. Only [`crate::plan`]
+    /// sets this.
+    pub emptied: BTreeSet<i32>,
     pub scale_in: ScaleInSpec,
     /// Ordered topics that also use new groups.
     pub rebalance_topics: BTreeSet<String>,
@@ -454,6 +457,7 @@ pub fn validate(
             replicas_per_group: replicas,
             staged: BTreeMap::new(),
             closed: BTreeMap::new(),
+            emptied: BTreeSet::new(),
             scale_in: spec.broker.scale_in.clone(),
             rebalance_topics: spec.broker.rebalance_topics.iter().cloned().collect(),
             name_prefix: spec.broker.name_prefix.clone(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{CONTROLLER_PORT, DATA_DIR, config_hash, names, security};
+use super::{CONTROLLER_PORT, DATA_DIR, names, security};
 use crate::api::{ClusterMode, DataDurability};
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
@@ -82,15 +82,10 @@ pub(super) fn broker_dynamic(
     ]))
 }
 
-/// The fingerprint of a group, or of the name servers. Each step of failover is a change that the
-/// user has asked for. Without a fingerprint of its own, it would wait like a change that came with
-/// a new version of the operator.
-pub(super) fn spec_hash(cluster: &ValidatedClusterSpec, group: Option<i32>) -> String {
-    let asked = match group {
-        None => &cluster.asked.name_server,
-        Some(_) => &cluster.asked.broker,
-    };
-    let step = match group.map(|group| cluster.failover.stage(group)) {
+/// The stage of a group, or of the name servers. Each step of failover is a change that the user has
+/// asked for, so it must not wait like a change that came with a new version of the operator.
+pub(super) fn stage(cluster: &ValidatedClusterSpec, group: Option<i32>) -> Option<String> {
+    match group.map(|group| cluster.failover.stage(group)) {
         Some(FailoverStage::Off) => None,
         Some(FailoverStage::On(_)) => Some("failover".to_owned()),
         Some(FailoverStage::Leaving) => Some("failover ends".to_owned()),
@@ -99,9 +94,5 @@ pub(super) fn spec_hash(cluster: &ValidatedClusterSpec, group: Option<i32>) -> S
             let (with, knows) = signs.map_or((0, 0), |s| (s.with, s.knows.unwrap_or(0)));
             format!("failover {count} {with} {knows}")
         }),
-    };
-    step.map_or_else(
-        || asked.clone(),
-        |step| config_hash(format!("{asked} {step}").as_bytes()),
-    )
+    }
 }

@@ -233,11 +233,13 @@ fn record(
     files: &ConfigMap,
 ) -> StatefulSetRecord {
     let group = (set.labels().get(LABEL_GROUP)).and_then(|group| group.parse().ok());
-    let spec_hash = migration::spec_hash(cluster, group, failover::spec_hash(cluster, group));
+    let spec_hash = group.map_or(&cluster.asked.name_server, |_| &cluster.asked.broker);
+    let stages = [failover::stage, migration::stage].map(|stage| stage(cluster, group));
     let pool = group.map(|group| BrokerPool::clone(&cluster.broker.pool(group)));
     let applied = AppliedPodSettings {
         operator_version: cluster.operator_version.clone(),
-        spec_hash,
+        spec_hash: spec_hash.clone(),
+        stages: stages.into_iter().flatten().collect(),
         pool_settings: (pool.as_ref().map(|pool| pool.pod_settings.clone())).unwrap_or_default(),
         template: (set.spec.as_ref().map(|spec| spec.template.clone())).unwrap_or_default(),
         tools_image: cluster.broker.tools_image.clone(),

@@ -434,7 +434,7 @@ mod tests {
             let mut records = plan(&secured, &observed).objects.records;
             let applied = records.remove("demo-namesrv").unwrap().applied;
             let signs = password_rotation_of(&applied.template.spec.unwrap());
-            (signs, applied.spec_hash)
+            (signs, applied.stages)
         };
         let (before, after) = (
             name_servers(healthy(&open)),

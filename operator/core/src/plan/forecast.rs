@@ -83,7 +83,7 @@ pub fn forecast(
         }
         if let (Some(live), Some(to)) = (live.get(&set), to)
             && live.pending_update.is_some()
-            && !live.applied.has_same_spec(to)
+            && live.applied.spec_hash != to.spec_hash
             && from.map(|from| update::fingerprint(old, from)) != Some(update::fingerprint(new, to))
         {
             reasons.push("the pending update of the operator".to_owned());

@@ -1,8 +1,8 @@
 //! Proves a new image before any StatefulSet gets it: a pod of its own pulls and runs it.
 //!
 //! Until all such pods have ended well, the StatefulSets keep their recorded templates, or only
-//! their images if they have no pods. A new group gets the images of the others. So no pod gets the
-//! image, whyever it is created.
+//! their images if they have no pods. A new group gets the images of the others, and a cluster that
+//! is applied again those of its volumes. So no pod gets the image, whyever it is created.
 
 use std::collections::BTreeMap;
 
@@ -78,7 +78,8 @@ pub(super) fn decide(
             .all(|own| wanted.contains(&own))
             && (!needs_tools || *name == name_servers || applied.has_tools())
     };
-    if cluster.skip_image_check || observed.records.iter().all(is_current) {
+    let has_records = observed.records.contains_key(&name_servers) && observed.records.len() > 1;
+    if cluster.skip_image_check || has_records && observed.records.iter().all(is_current) {
         return plan;
     }
     // One pod for the name servers, and one for each placement of brokers.
@@ -90,14 +91,15 @@ pub(super) fn decide(
             continue;
         };
         let own = observed.records.get(&name);
-        let Some(old) = own.or_else(|| observed.other_group_record(&cluster.name, &name)) else {
+        let version = own.map(|own| own.applied.version());
+        let Some(version) = version.or_else(|| observed.inherited_version(cluster, &name)) else {
             continue;
         };
         // Without pods, the rest of the change needs no restart now, and has no steps.
         let has_pods = (observed.pods.iter()).any(|pod| names::is_pod_of(&pod.name, &name));
         let old = match own.filter(|_| has_pods) {
             Some(own) => own.applied.clone(),
-            None => new.clone().with_images_of(&old.applied.version()),
+            None => new.clone().with_images_of(&version),
         };
         let images = [
             new.image().zip(old.image()),
@@ -149,8 +151,8 @@ impl ImageCheckPlan {
                 set.spec.get_or_insert_default().template = held.template.clone();
                 record.applied = held.clone();
                 // The change may be reverted, and then the update has to wait as before.
-                record.pending_update =
-                    (observed.records.get(&name)).and_then(|own| own.pending_update.clone());
+                let unchanged = (observed.records.get(&name)).filter(|own| own.applied == *held);
+                record.pending_update = unchanged.and_then(|own| own.pending_update.clone());
             }
         }
     }

@@ -17,8 +17,10 @@ use super::image_check::ObservedImageCheck;
 use super::scaling::BrokerMetadataInventory;
 use crate::build::{ClusterComponent, LABEL_COMPONENT, LABEL_GROUP};
 use crate::names;
-use crate::record::{ClaimRecord, StatefulSetRecord, StatefulSetRecords, TopicPlacements};
-use crate::validate::{PasswordRotation, ValidatedTlsSpec};
+use crate::record::{
+    AppliedVersion, ClaimRecord, StatefulSetRecord, StatefulSetRecords, TopicPlacements,
+};
+use crate::validate::{PasswordRotation, ValidatedClusterSpec, ValidatedTlsSpec};
 
 /// What the operator has observed of a cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -87,19 +89,30 @@ impl ObservedCluster {
         self.records.get(&names::broker_group(cluster, group))
     }
 
-    /// The record of the first other broker group, if this StatefulSet is a broker group.
-    pub(super) fn other_group_record(
+    /// The version with which a StatefulSet without a record starts: that of another broker group,
+    /// or else the one on the kept volumes.
+    pub(super) fn inherited_version(
         &self,
-        cluster: &str,
+        cluster: &ValidatedClusterSpec,
         stateful_set: &str,
-    ) -> Option<&StatefulSetRecord> {
-        let name_servers = names::name_server(cluster);
-        let mut groups = self
-            .records
-            .iter()
-            .filter(|(name, _)| **name != name_servers);
-        let (_, record) = groups.find(|(name, _)| *name != stateful_set)?;
-        (stateful_set != name_servers).then_some(record)
+    ) -> Option<AppliedVersion> {
+        let name_servers = names::name_server(&cluster.name);
+        let is_broker = stateful_set != name_servers;
+        let other = self.records.iter().find(|(name, _)| **name != name_servers);
+        if let Some((_, other)) = other.filter(|_| is_broker) {
+            return Some(other.applied.version());
+        }
+        let [of_name_servers, of_brokers] = self.kept_claim_record()?.versions;
+        Some(if is_broker {
+            of_brokers.for_spec(&cluster.asked.broker)
+        } else {
+            of_name_servers.for_spec(&cluster.asked.name_server)
+        })
+    }
+
+    /// What any kept claim says about the whole cluster.
+    pub(super) fn kept_claim_record(&self) -> Option<ClaimRecord> {
+        self.claims.values().find_map(ObservedClaim::kept_record)
     }
 
     /// What the kept claims of a broker group say, if the group has no record.
@@ -153,6 +166,15 @@ impl ObservedCluster {
         from.filter(move |(pod, _)| names::is_pod_of(pod, &set))
     }
 
+    /// The same with only those deleted claims that their pods keep.
+    pub(super) fn remaining_claims_of<'a>(
+        &'a self,
+        stateful_set: &str,
+    ) -> impl Iterator<Item = (&'a String, &'a ObservedClaim)> + use<'a> {
+        (self.all_claims_of(stateful_set))
+            .filter(|(pod, claim)| !claim.is_terminating() || self.claim_holder(pod).is_some())
+    }
+
     /// Whether this pod has a claim that has never had a volume.
     pub(super) fn has_unbound_claim(&self, pod: &str) -> bool {
         (self.claims.get(pod)).is_some_and(|claim| claim.volume.is_none())
@@ -171,7 +193,7 @@ impl ObservedCluster {
     /// Whether a broker has started on the volume of this pod since it was last released.
     pub(super) fn has_used_volume(&self, pod: &str) -> bool {
         self.claims.get(pod).is_some_and(|claim| {
-            ClaimRecord::read(&claim.metadata).is_some()
+            ClaimRecord::exists(&claim.metadata)
                 || self.pod(pod).is_some_and(ObservedPod::is_scheduled)
         })
     }

@@ -8,6 +8,7 @@
 //! that is possible the group keeps its recorded pool, because its volumes may not be able to follow
 //! its pods to other nodes.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -60,6 +61,7 @@ pub(super) fn recall(
     let mut moving = moving_group(cluster, observed);
     for group in scaling::existing_groups(cluster, observed) {
         let recorded = recorded_pool(cluster, observed, group);
+        let recorded = recorded.as_deref();
         if !cluster.broker.desired_groups.contains(&group) {
             match recorded.map(|recorded| current_version(cluster, recorded)) {
                 Some(pool) => drop(cluster.broker.groups.insert(group, pool)),
@@ -153,8 +155,12 @@ fn recorded_pool<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,
     group: i32,
-) -> Option<&'a BrokerPool> {
-    observed.group_record(&cluster.name, group)?.pool.as_ref()
+) -> Option<Cow<'a, BrokerPool>> {
+    let name = names::broker_group(&cluster.name, group);
+    match observed.records.get(&name) {
+        Some(record) => record.pool.as_ref().map(Cow::Borrowed),
+        None => Some(Cow::Owned(observed.claim_record(&name)?.pool)),
+    }
 }
 
 /// A running group that has its new pool, and volumes that are still to be replaced.
@@ -199,11 +205,8 @@ impl<'a> GroupVolumes<'a> {
         group: i32,
         class: Option<&str>,
     ) -> Self {
-        let claims = observed.all_claims_of(&names::broker_group(&cluster.name, group));
-        // A deleted claim counts while its pod keeps it.
-        let mut claims = BTreeMap::from_iter(claims.filter(|(pod, claim)| {
-            !claim.is_terminating() || observed.claim_holder(pod).is_some()
-        }));
+        let name = names::broker_group(&cluster.name, group);
+        let mut claims = BTreeMap::from_iter(observed.remaining_claims_of(&name));
         let others = claims
             .iter()
             .filter(|(_, claim)| claim.has_other_class(class));

@@ -16,17 +16,21 @@
 //! Kubernetes carries the policy out with owner references, but updates them only on claims whose
 //! pods exist. The operator removes those that are left.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt as _;
 
-use super::scaling::{recorded_close_reason, remaining_backlog};
+use super::scaling::{existing_groups, recorded_close_reason, remaining_backlog};
 use super::{ObservedClaim, ObservedCluster, ReconcilePlan, target_revision};
 use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, VolumeRetentionPolicy};
 use crate::build::{ANNOTATION_RELEASED, CLAIM, DesiredKubeObjects, LABEL_GROUP, retention};
 use crate::names;
-use crate::record::ClaimRecord;
-use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
+use crate::record::{
+    AppliedVersion, ClaimRecord, ComponentVersions, StatefulSetRecord, StatefulSetRecords,
+};
+use crate::validate::{BrokerGroupCloseReason, BrokerPool, ValidatedClusterSpec};
 
 /// New metadata of a volume claim.
 #[derive(Clone, Debug, PartialEq)]
@@ -185,9 +189,17 @@ pub(super) fn apply(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     released: Option<i32>,
+    last_good: &[Option<AppliedVersion>; 2],
     objects: &mut DesiredKubeObjects,
 ) -> Vec<ClaimUpdate> {
     let mut updates = Vec::new();
+    let name_servers = names::name_server(&cluster.name);
+    let versions = |records: &StatefulSetRecords, name: &str| {
+        Some(ComponentVersions {
+            applied: records.get(name)?.applied.version(),
+            last_good: last_good[usize::from(name != name_servers)].clone(),
+        })
+    };
     for set in &mut objects.stateful_sets {
         let name = set.name_any();
         let group = (set.labels().get(LABEL_GROUP)).and_then(|group| group.parse().ok());
@@ -206,18 +218,28 @@ pub(super) fn apply(
         let is_released = is_removed || close_reason == Some(&BrokerGroupCloseReason::New);
         let replicas = objects.records.get(&name).map_or(0, |own| own.replicas);
         let has_run = group.is_some_and(|group| has_run(observed, &name, group));
+        let is_emptied = group.is_some_and(|group| cluster.broker.emptied.contains(&group));
         if let Some(own) = objects.records.get_mut(&name).filter(|_| group.is_some()) {
             own.awaits_first_start =
                 !has_run && close_reason.is_none() && awaits_first_start(cluster, observed, &name);
+            own.volumes = known_volumes(observed, &name, !own.awaits_first_start && !is_emptied);
         }
-        let record = (group.filter(|_| !is_released && has_run)).map(|group| ClaimRecord {
-            replicas,
-            failover_stage: cluster.failover.stage(group),
-            is_closed: close_reason.is_some(),
-            controllers: cluster.failover.controllers,
+        let record = group.filter(|_| !is_released && has_run).and_then(|group| {
+            Some(ClaimRecord {
+                replicas,
+                pool: BrokerPool::clone(&cluster.broker.pool(group)),
+                versions: [
+                    versions(&objects.records, &name_servers)?,
+                    versions(&objects.records, &name)?,
+                ],
+                failover_stage: cluster.failover.stage(group),
+                is_closed: close_reason.is_some(),
+                lacks_metadata: is_emptied,
+                controllers: cluster.failover.controllers,
+            })
         });
         for (pod, claim) in observed.claims_of(&name) {
-            let record = record.filter(|_| observed.has_used_volume(pod));
+            let record = record.as_ref().filter(|_| observed.has_used_volume(pod));
             let goes_with_pod = storage.when_scaled == VolumeRetentionPolicy::Delete
                 && names::ordinal_of(pod) >= Some(replicas)
                 && (observed.pod(pod).is_some() || claim.is_owned_by("Pod"));
@@ -226,13 +248,13 @@ pub(super) fn apply(
                 && claim.owners().all(|owner| owners.contains(owner));
             if !keeps_owners
                 || claim.is_released() != is_released
-                || ClaimRecord::read(&claim.metadata) != record
+                || ClaimRecord::read(&claim.metadata).as_ref() != record
             {
                 updates.push(ClaimUpdate {
                     name: format!("{CLAIM}-{pod}"),
                     resource_version: claim.metadata.resource_version.clone(),
                     is_released,
-                    record: record.and_then(|record| serde_json::to_string(&record).ok()),
+                    record: record.and_then(|record| serde_json::to_string(record).ok()),
                     owners,
                 });
             }
@@ -244,7 +266,7 @@ pub(super) fn apply(
 /// Whether a broker of the group has ever been ready. Until then its volumes fit any size.
 fn has_run(observed: &ObservedCluster, stateful_set: &str, group: i32) -> bool {
     let mut claims = observed.claims_of(stateful_set);
-    claims.any(|(_, claim)| ClaimRecord::read(&claim.metadata).is_some())
+    claims.any(|(_, claim)| ClaimRecord::exists(&claim.metadata))
         || (observed.pods.iter()).any(|pod| pod.ready && names::group_of(&pod.name) == Some(group))
 }
 
@@ -272,6 +294,55 @@ pub(super) fn has_never_started(
         && (observed.all_claims_of(&name)).all(|(_, claim)| claim.volume.is_none())
         && !(observed.pods.iter())
             .any(|pod| names::is_pod_of(&pod.name, &name) && pod.is_scheduled())
+}
+
+/// The groups that have lost all their volumes, until they have the topics of the other groups.
+pub(super) fn emptied_groups(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> BTreeSet<i32> {
+    let is_emptied = |group: &i32| {
+        let name = names::broker_group(&cluster.name, *group);
+        let claims = || member_claims(observed, &name).map(|(_, claim)| claim);
+        // A claim that was made again may have the same volume.
+        let has_other_volumes = |own: &StatefulSetRecord| {
+            let mut volumes = claims().filter_map(|claim| claim.volume.as_ref());
+            !own.volumes.is_empty() && !volumes.any(|volume| own.volumes.contains(volume))
+        };
+        match claims().find_map(|claim| ClaimRecord::read(&claim.metadata)) {
+            Some(record) => record.lacks_metadata,
+            None => observed.records.get(&name).is_some_and(has_other_volumes),
+        }
+    };
+    let groups = existing_groups(cluster, observed).into_iter();
+    // While a cluster moves in, each group gets its topics from its old master.
+    let groups = groups.filter(|_| cluster.broker.migration.is_none());
+    groups.filter(is_emptied).collect()
+}
+
+/// The claims of a StatefulSet, without those that removed members have left behind.
+fn member_claims<'a>(
+    observed: &'a ObservedCluster,
+    stateful_set: &str,
+) -> impl Iterator<Item = (&'a String, &'a ObservedClaim)> + use<'a> {
+    let size = observed.running_size(stateful_set);
+    (observed.remaining_claims_of(stateful_set))
+        .filter(move |(pod, _)| names::ordinal_of(pod) < size)
+}
+
+/// The value of [`StatefulSetRecord::volumes`]. It stays until the group has other volumes, and
+/// these have its topics.
+fn known_volumes(
+    observed: &ObservedCluster,
+    stateful_set: &str,
+    has_topics: bool,
+) -> BTreeSet<String> {
+    let claims = member_claims(observed, stateful_set).filter(|_| has_topics);
+    let volumes = BTreeSet::from_iter(claims.filter_map(|(_, claim)| claim.volume.clone()));
+    match observed.records.get(stateful_set) {
+        Some(record) if volumes.is_empty() => record.volumes.clone(),
+        _ => volumes,
+    }
 }
 
 /// Whether the cluster is applied again, and all its groups have kept volumes.

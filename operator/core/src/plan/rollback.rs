@@ -22,8 +22,8 @@ use crate::build::{
     ClusterComponent, DesiredKubeObjects, LABEL_COMPONENT, build, config_hash, start_check_pod,
 };
 use crate::record::{
-    AppliedPodSettings, ComponentRolloutRecord, RevertiblePool, RevertibleSettings, Rollback,
-    RolloutRecord,
+    AppliedPodSettings, AppliedVersion, ComponentRolloutRecord, RevertiblePool, RevertibleSettings,
+    Rollback, RolloutRecord,
 };
 use crate::upgrade_queue::PendingUpgrade;
 use crate::validate::{PoolPodSettings, ValidatedClusterSpec};
@@ -275,7 +275,7 @@ impl RolloutGuard {
     /// Gives `cluster` the last good settings where a rollback is in effect.
     pub(super) fn recall(cluster: &mut ValidatedClusterSpec, observed: &ObservedCluster) -> Self {
         let name_servers = observed.records.get(&names::name_server(&cluster.name));
-        let mut record = name_servers.map(|r| r.rollout.clone()).unwrap_or_default();
+        let mut record = name_servers.map_or_else(|| kept_rollout(observed), |r| r.rollout.clone());
         let wanted = COMPONENTS.map(|component| RevertibleSettings::of(cluster, component));
         let images = config_hash(format!("{} {}", wanted[0].image, wanted[1].image).as_bytes());
         let scope = (&cluster.uid, cluster.generation, &cluster.asked);
@@ -339,6 +339,12 @@ impl RolloutGuard {
                 to: cluster.operator_version.clone(),
                 waits: None,
             })
+    }
+
+    /// The versions to which name servers and brokers can return.
+    pub(super) fn last_good_versions(&self) -> [Option<AppliedVersion>; 2] {
+        (self.record.components.each_ref())
+            .map(|own| (own.last_good_version.clone()).filter(|_| !own.has_run_other_image))
     }
 
     /// Whether all pods of a component were healthy with this image.
@@ -435,6 +441,16 @@ impl RolloutGuard {
             Vec::new()
         }
     }
+}
+
+/// What the volumes of a cluster that is applied again tell about its last good versions.
+fn kept_rollout(observed: &ObservedCluster) -> RolloutRecord {
+    let mut record = RolloutRecord::default();
+    let kept = observed.kept_claim_record().into_iter();
+    for (own, kept) in (record.components.iter_mut()).zip(kept.flat_map(|kept| kept.versions)) {
+        own.last_good_version = kept.last_good;
+    }
+    record
 }
 
 /// One pod for each component that is rolled back; `None` if the spec is not tried again.

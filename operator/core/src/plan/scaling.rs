@@ -3,7 +3,8 @@
 //! A new group takes no messages until it has the topics and consumer groups of the others. Ordered
 //! and compacted topics are left out, because with more queues a key goes to another queue, unless
 //! the user names them in `rebalanceTopics`. A group that has such a topic is removed only then,
-//! too. Static topics are never copied, and a group with a queue of one is not removed.
+//! too. Static topics are never copied, and a group with a queue of one is not removed. A group that has
+//! lost all its volumes gets the same topics, but stays open: the others may be away.
 //!
 //! Groups that the spec has no more are removed one at a time, the highest first:
 //! 1. The groups that stay get all its topics and consumer groups, with at least as many writable
@@ -28,7 +29,7 @@ use protocol::body::{TopicConfig, UnreadMessages};
 use self::lost::{LostBrokerGroupEntry, MIN_ABSENCE_SECONDS};
 use super::gate::{GatedStep, SafetyGate, StepBlocker, StepRisk, may_take_messages};
 use super::group::ObservedBrokerGroup;
-use super::{ObservedClaim, ObservedCluster, parallel_restart, retention};
+use super::{ObservedCluster, parallel_restart, retention};
 use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, ScaleInSpec, ScaleInStep};
 use crate::names;
 use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
@@ -142,14 +143,17 @@ pub fn required_reports(
     let is_closed = observed
         .groups()
         .any(|group| recorded_close_reason(cluster, observed, group).is_some());
+    let is_emptied = !retention::emptied_groups(cluster, observed).is_empty();
     RequiredScalingReports {
         inventory: leaving.is_some()
             || is_closed
+            || is_emptied
             || !cluster.broker.rebalance_topics.is_empty()
             || !cluster.broker.fenced.is_empty()
             || observed.rolls && parallel_restart::max_unavailable_groups(cluster) > 1,
-        users: (cluster.broker.desired_groups.iter())
-            .any(|group| recorded_close_reason(cluster, observed, *group).is_some()),
+        users: is_emptied
+            || (cluster.broker.desired_groups.iter())
+                .any(|group| recorded_close_reason(cluster, observed, *group).is_some()),
         unread: leaving,
     }
 }
@@ -279,11 +283,7 @@ pub(super) fn scale(
                 .contains_key(&name)
                 .then_some(recorded.is_some()))
             .or_else(|| Some(observed.claim_record(&name)?.is_closed));
-            let mut records = observed
-                .claims
-                .values()
-                .filter_map(ObservedClaim::kept_record);
-            let others_have_run = !running.is_empty() || records.next().is_some();
+            let others_have_run = !running.is_empty() || observed.kept_claim_record().is_some();
             let joins = was_closed.unwrap_or(others_have_run || !wanted.contains(&group));
             joins.then_some(BrokerGroupCloseReason::Joining)
         }
@@ -292,6 +292,7 @@ pub(super) fn scale(
         .iter()
         .filter_map(|group| Some((*group, close_reason(*group)?)));
     cluster.broker.closed = closed.collect();
+    cluster.broker.emptied = retention::emptied_groups(cluster, observed);
     if !acts {
         return ScalingPlan::default();
     }
@@ -307,6 +308,7 @@ pub(super) fn scale(
     if has_own_groups {
         decides.reopen_groups();
         decides.join();
+        decides.refill();
         decides.rebalance();
     }
     if let Some(group) = leaving {
@@ -437,6 +439,25 @@ impl ScalingPlanner<'_> {
                         "{name} takes messages when it has the topics of all groups: {why}"
                     ));
                 }
+            }
+        }
+    }
+
+    /// Gives emptied groups the topics of the others. Nothing waits for a master that is away,
+    /// because the rebuild that brings it back would wait, too.
+    fn refill(&mut self) {
+        for group in &self.cluster.broker.emptied & &self.wanted {
+            let Ok((to, own)) = self.master_of(group) else {
+                continue;
+            };
+            let present = self.masters_of(self.known.keys().copied());
+            let lacks = self.missing_metadata(&to, &own, &present.unwrap_or_default());
+            if !lacks.is_empty() {
+                let name = self.name(group);
+                self.wait(format!("{name} gets the topics of the other groups"));
+                self.scaling.copies.extend(lacks);
+            } else if self.masters_of(self.observed.groups()).is_ok() {
+                self.cluster.broker.emptied.remove(&group);
             }
         }
     }

@@ -3,7 +3,8 @@
 //! The record of a StatefulSet says what its pod template and configuration were made from. If the
 //! new version builds something else although the user asks for the same, the old template and
 //! files stay. A change of the spec brings the new ones along if the pods restart for it anyway,
-//! unless it reverts one that has not worked.
+//! unless it reverts one that has not worked. A change that reaches only some groups, or one after
+//! the other, brings no new images, so that all groups have the same version.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -49,11 +50,15 @@ pub(super) fn build_effective(
             })
         };
         let live = if let Some(own) = observed.records.get(&name) {
-            reverted_version(cluster, observed, &name, &built.applied)
-                .map_or(Cow::Borrowed(own), with_version)
-        } else if let Some(other) = observed.other_group_record(&cluster.name, &name) {
-            // A new group waits with the others.
-            with_version(&other.applied.version())
+            let is_partial = own.applied.spec_hash == built.applied.spec_hash
+                && !own.applied.has_same_spec(&built.applied);
+            match reverted_version(cluster, observed, &name, &built.applied) {
+                Some(good) => with_version(good),
+                None if is_partial => with_version(&own.applied.version()),
+                None => Cow::Borrowed(own),
+            }
+        } else if let Some(version) = observed.inherited_version(cluster, &name) {
+            with_version(&version)
         } else {
             continue;
         };
@@ -74,6 +79,7 @@ pub(super) fn build_effective(
         built.applied = AppliedPodSettings {
             spec_hash: new.spec_hash.clone(),
             pool_settings: new.pool_settings.clone(),
+            stages: new.stages.clone(),
             config_hashes: hashes,
             ..old.clone()
         };

@@ -28,11 +28,23 @@ async fn reconcile_all(fake: &FakeKube, context: &Arc<ReconcileContext>) {
 
 #[tokio::test(start_paused = true)]
 async fn no_controller_writes_while_offsets_and_lags_move() {
+    let listener = json!({"name": "vpn", "type": "ClusterIP"});
     // A slave keeps up, or it stays far behind.
-    for (mode, least_lag) in [("2m-2s-sync", 0), ("dledger", 0), ("2m-2s-async", 1 << 30)] {
-        let spec = json!({"mode": mode, "broker": {"backup": {"to": "s3://b"}}});
+    for (mode, failover, least_lag) in [
+        ("2m-2s-sync", None, 0),
+        ("2m-2s-sync", Some(json!({})), 0),
+        ("dledger", None, 0),
+        ("2m-2s-async", None, 1 << 30),
+    ] {
+        let spec = json!({"mode": mode, "broker": {"backup": {"to": "s3://b"}, "failover": failover},
+            "nameServer": {"replicas": 3}, "security": {"authentication": {}}, "listeners": [listener]});
         let (fake, context) = running(spec).await;
-        let kinds = ["RocketTopic", "RocketConsumerGroup", "RocketBackup"];
+        let kinds = [
+            "RocketTopic",
+            "RocketConsumerGroup",
+            "RocketUser",
+            "RocketBackup",
+        ];
         let plural = |kind: &str| format!("{}s", kind.to_lowercase());
         for kind in kinds {
             let object = json!({

@@ -753,3 +753,148 @@ fn secrets_stay_with_the_kept_volume_of_a_removed_group() {
         history.check_secrets_outlive_volumes(&secrets)
     });
 }
+
+#[test]
+fn a_change_that_is_reverted_in_hibernation_is_gone_although_an_update_waits() {
+    for policy in ["Manual", "Automatic"] {
+        for (path, value, mark) in [
+            (
+                "broker.config",
+                json!({"endsTheStart": "1"}),
+                "endsTheStart",
+            ),
+            (
+                "broker.pod.annotations",
+                json!({"a": "reverted"}),
+                "reverted",
+            ),
+        ] {
+            let patch = json!({"updates": {"policy": policy}});
+            play("single-master", patch, async |history| {
+                history.change("hibernated", json!(true)).await?;
+                history.upgrade_operator();
+                history.wait().await?;
+                history.change(path, value).await?;
+                history.change(path, Value::Null).await?;
+                let set = history.fake.get("statefulsets", "demo-broker-0").unwrap();
+                let file = history.file_of("demo-broker-0-0").unwrap();
+                let all = format!("{} {file}", set["spec"]["template"]);
+                assert!(!all.contains(mark), "{policy}: {path} stays");
+                history.change("hibernated", Value::Null).await?;
+                if policy == "Manual" {
+                    assert_eq!(history.tags(), ["v1".to_owned()].into());
+                }
+                Ok(())
+            });
+        }
+    }
+}
+
+#[test]
+fn a_cluster_that_is_applied_again_gets_no_image_that_has_failed_its_check() {
+    play("multi-master", json!({}), async |history| {
+        history.change("image.tag", json!("bad")).await?;
+        history.recreate_cluster(history.spec())?;
+        history.wait().await?;
+        assert_eq!(history.tags(), ["v1".to_owned()].into());
+        Ok(())
+    });
+}
+
+#[test]
+fn a_pool_does_not_get_ahead_of_the_others_with_an_update() {
+    let pools = |memory: &str| {
+        json!([{"name": "a", "resources": {"limits": {"memory": memory}}},
+            {"name": "b", "firstGroup": 3, "groups": 1}])
+    };
+    let updates = json!({"policy": "Manual", "skipImageCheck": true});
+    let patch = json!({"broker": {"pools": pools("1Gi")}, "updates": updates});
+    play("multi-master", patch, async |history| {
+        history.upgrade_operator();
+        history.change("broker.pools", pools("2Gi")).await?;
+        let broker = history.fake.get("pods", "demo-broker-0-0").unwrap();
+        let limits = &broker["spec"]["containers"][0]["resources"]["limits"];
+        assert_eq!(limits["memory"], "2Gi");
+        assert_eq!(history.tags(), ["v1".to_owned()].into());
+        Ok(())
+    });
+}
+
+#[test]
+fn the_steps_of_failover_bring_no_update() {
+    let patch = json!({"nameServer": {"replicas": 3}, "updates": {"policy": "Manual"}});
+    play("2m-2s-sync", patch, async |history| {
+        history.upgrade_operator();
+        for failover in [json!({}), Value::Null] {
+            history.edit_spec("broker.failover", failover.clone());
+            history.come_to_rest().await?;
+            let file = history.file_of("demo-broker-0-0").unwrap();
+            assert_eq!(file.contains("enableControllerMode"), failover.is_object());
+            assert_eq!(history.tags(), ["v1".to_owned()].into());
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_group_with_empty_volumes_gets_the_topics_that_have_no_object() {
+    for mode in ["multi-master", "2m-2s-sync", "dledger"] {
+        play(mode, json!({"broker": {"groups": 2}}), async |history| {
+            let mut pods = history.brokers();
+            pods.retain(|pod| pod.starts_with("demo-broker-1-"));
+            for pod in pods {
+                history.delete("persistentvolumeclaims", &format!("data-{pod}"));
+            }
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_group_with_an_empty_volume_takes_sends_while_the_other_is_away() {
+    let two = json!({"broker": {"groups": 2}});
+    play("multi-master", two, async |history| {
+        let away = "demo-broker-0-0".to_owned();
+        history.fake.state().silent.insert(away);
+        history.delete("persistentvolumeclaims", "data-demo-broker-1-0");
+        history.wait().await?;
+        assert!(history.facts().writable.contains("demo-broker-1"));
+        history.fake.state().silent.clear();
+        Ok(())
+    });
+}
+
+#[test]
+fn the_kept_volume_of_a_removed_slave_does_not_hide_an_empty_one() {
+    let two = json!({"broker": {"groups": 2}});
+    play("2m-2s-async", two, async |history| {
+        history.edit_spec("mode", json!("multi-master"));
+        history.come_to_rest().await?;
+        history.delete("persistentvolumeclaims", "data-demo-broker-1-0");
+        history.fake.state().empty_group("demo-broker-1");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_volume_that_is_saved_gets_no_topics_of_other_groups() {
+    let two = json!({"broker": {"groups": 2}});
+    play("multi-master", two, async |history| {
+        {
+            let tables = &mut history.fake.state().stores.tables;
+            let topics = &mut tables.get_mut("demo-broker-0").unwrap().topics;
+            topics.insert("local".to_owned(), Default::default());
+        }
+        history.fake.delete_claim_of("demo-broker-1-0");
+        history.come_to_rest().await?;
+        let tables = &history.fake.state().stores.tables;
+        assert!(!tables["demo-broker-1"].topics.contains_key("local"));
+        Ok(())
+    });
+}
+
+#[test]
+fn name_servers_with_the_controller_get_no_super_user() {
+    let patch = json!({"nameServer": {"replicas": 3}, "broker": {"failover": {}}, "security": {"authentication": {}}});
+    play("2m-2s-sync", patch, async |_| Ok(()));
+}

@@ -165,11 +165,17 @@ const OBJECTS: [ObjectName; 5] = [
     ("rocketbackups", "RocketBackup", "nightly"),
 ];
 /// What happens to a cluster whose update waits.
-pub(super) const UPDATE_INTERRUPTIONS: [fn(&mut History); 4] = [
+pub(super) const UPDATE_INTERRUPTIONS: [fn(&mut History); 6] = [
     |_| {},
     |history| history.edit_spec("hibernated", json!(true)),
     |history| history.delete("statefulsets", "demo-broker-0"),
     |history| history.delete("configmaps", "demo-broker-0"),
+    History::resize_first_pool,
+    |history| {
+        if history.spec()["broker"]["storage"]["whenDeleted"] != "Delete" {
+            assert!(history.recreate_cluster(history.spec()).is_ok());
+        }
+    },
 ];
 /// Fields that are drawn for a new object.
 const FIRST_FIELDS: usize = 4;
@@ -292,6 +298,15 @@ impl History {
     pub(super) fn create(&mut self, spec: Value) {
         self.log.push(format!("created with {spec}"));
         self.apply_spec(spec);
+    }
+
+    fn resize_first_pool(&mut self) {
+        let mut pools = self.spec()["broker"]["pools"].take();
+        if pools.is_null() {
+            pools = json!([{"name": "standard"}]);
+        }
+        pools[0]["resources"] = json!({"limits": {"memory": "5Gi"}});
+        self.edit_spec("broker.pools", pools);
     }
 
     fn revert_cluster(&mut self) {

@@ -87,6 +87,10 @@ pub(super) struct HistoryModel {
     pub(super) may_remove_pods: bool,
     /// A group has lost all its volumes since then, and the topics that were made by hand.
     has_lost_volumes: bool,
+    /// No other established group had them at that time.
+    has_lost_last_copy: bool,
+    /// The groups that have existed since the cluster was last at rest.
+    established_groups: BTreeSet<String>,
     /// Groups that were added without old volumes, and have never had a pod.
     pub(super) unused_groups: BTreeSet<String>,
     /// The rollbacks of the current spec.
@@ -546,6 +550,7 @@ impl History {
 
     fn check_removal(&mut self, set: &str, before: &ClusterFacts) -> Checked {
         self.model.keeps_topic.retain(|(own, _)| own != set);
+        self.model.established_groups.remove(set);
         // A hibernated group has no pods while its StatefulSet is made again.
         if self.is_wanted_open(set) || self.spec()["hibernated"] == true {
             return Ok(());
@@ -619,10 +624,16 @@ impl History {
             let now = state.volumes_of(&set);
             let before = self.model.volumes.insert(set.clone(), now.clone());
             if now.is_empty() || before.is_some_and(|b| !b.is_empty() && b.is_disjoint(&now)) {
-                let tables = state.stores.tables.get(&set);
-                self.model.has_lost_volumes |= (state.all_of("statefulsets"))
-                    .any(|(name, _)| *name == set)
-                    && tables.is_some_and(|own| own.topics.contains_key(HAND_MADE_TOPIC));
+                let holders = Vec::from_iter(state.all_of("statefulsets").filter(|(name, _)| {
+                    let tables = state.stores.tables.get(*name);
+                    tables.is_some_and(|own| own.topics.contains_key(HAND_MADE_TOPIC))
+                }));
+                if holders.iter().any(|(name, _)| **name == set) {
+                    self.model.has_lost_volumes = true;
+                    self.model.has_lost_last_copy |= !(holders.iter()).any(|(name, _)| {
+                        **name != set && self.model.established_groups.contains(*name)
+                    });
+                }
                 state.empty_group(&set);
                 if state.all_of("statefulsets").all(|(name, _)| *name != set) {
                     self.model.has_keys.retain(|(own, _)| *own != set);
@@ -812,12 +823,14 @@ impl History {
         Ok(())
     }
 
-    /// However a group has come to be, it has the topics of the others. Then a person makes the
-    /// topic where it was lost.
+    /// However a group has come to be, it has the topics of the others. If all have lost the topic,
+    /// a person makes it again.
     fn check_hand_made_topic(&mut self, facts: &ClusterFacts) -> Checked {
         let (with, without): (Vec<_>, Vec<_>) =
             (facts.topics.keys()).partition(|set| facts.has_queues(set, HAND_MADE_TOPIC));
-        let is_lost = std::mem::take(&mut self.model.has_lost_volumes);
+        self.model.has_lost_volumes = false;
+        self.model.established_groups = facts.groups().cloned().collect();
+        let is_lost = std::mem::take(&mut self.model.has_lost_last_copy);
         if !with.is_empty() && !without.is_empty() && !is_lost {
             return Convergence.broken(format!("{without:?} lack a topic that {with:?} have"));
         }
@@ -897,6 +910,9 @@ impl History {
         let (path, value) = self.pick(&mistakes).unwrap();
         let (spec, images) = (self.spec(), self.facts().images);
         self.fake.state().max_pods = None;
+        if self.dice.below(4) == 0 {
+            self.change("hibernated", json!(true)).await?;
+        }
         self.edit_spec(path, value);
         self.some_steps(8).await?;
         self.log.push("the operator is upgraded".to_owned());

@@ -296,3 +296,24 @@ fn a_pool_serves_a_listener_until_the_next_one_has_addresses() {
         },
     );
 }
+
+#[test]
+fn a_pool_that_is_being_drained_keeps_its_placement_when_the_cluster_is_applied_again() {
+    let old = json!([{"name": "old", "storage": {"storageClassName": "local"}, "pod": {"nodeSelector": {"disk": "local"}}}]);
+    play(
+        "multi-master",
+        json!({"broker": {"pools": old}}),
+        async |history| {
+            history.add_backlog();
+            let new =
+                json!([{"name": "new", "firstGroup": 3, "pod": {"nodeSelector": {"disk": "ssd"}}}]);
+            history.change("broker.pools", new).await?;
+            history.recreate_cluster(history.spec())?;
+            history.wait().await?;
+            let set = history.fake.get("statefulsets", "demo-broker-0").unwrap();
+            let selector = &set["spec"]["template"]["spec"]["nodeSelector"];
+            assert_eq!(selector["disk"], "local");
+            Ok(())
+        },
+    );
+}
