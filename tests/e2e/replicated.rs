@@ -164,7 +164,7 @@ async fn serve_and_roll(
     space
         .world
         .stats
-        .add(mode, "new image, every pod restarted", report.clone());
+        .add(mode, "new image, every pod restarted", &report);
     check_send_gap(GAP, &report)
 }
 
@@ -255,7 +255,7 @@ pub(crate) async fn a_lost_master_is_read_from_its_slave(space: TestNamespace) -
     space.world.stats.add(
         "2m-2s-sync",
         "a master's pod killed and kept away while its slave was read",
-        report.clone(),
+        &report,
     );
     check_send_gap(GAP, &report)
 }
@@ -386,7 +386,7 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespa
     space.world.stats.add(
         "single → multi → async → sync → multi",
         "the mode changed in place, slaves 0 → 1 → 2 → 1 → 0",
-        report,
+        &report,
     );
     Ok(())
 }
@@ -557,12 +557,12 @@ async fn lose_machine(
     world.stats.add(
         "dledger",
         "power cut of the leader's node, no operator",
-        report,
+        &report,
     );
     let report = promoted.and(with_failover.end().await?);
     check_send_gap(POWER_GAP, &report)?;
     let what = "power cut of the master's node, no operator";
-    world.stats.add("2m-2s-sync, failover", what, report);
+    world.stats.add("2m-2s-sync, failover", what, &report);
     Ok(())
 }
 
@@ -675,7 +675,7 @@ pub(crate) async fn an_elected_group_changes_its_members(space: TestNamespace) -
     rows.push((what, elected.and(flow.end().await?)));
     for (what, report) in rows {
         check_send_gap(GAP, &report)?;
-        space.world.stats.add("dledger", what, report);
+        space.world.stats.add("dledger", what, &report);
     }
     Ok(())
 }

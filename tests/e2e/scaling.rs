@@ -106,7 +106,7 @@ pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: TestNamesp
     space
         .world
         .stats
-        .add("multi-master", "a group added and removed", report);
+        .add("multi-master", "a group added and removed", &report);
     let after = pod_incarnations(&space.pods("demo", "broker").await?);
     ensure!(before == after, "{before:?} became {after:?}");
 

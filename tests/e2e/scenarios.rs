@@ -815,7 +815,7 @@ async fn a_new_image_rolls_everything_one_by_one(space: TestNamespace) -> Result
     space
         .world
         .stats
-        .add("multi-master", "new image, every pod restarted", report);
+        .add("multi-master", "new image, every pod restarted", &report);
     Ok(())
 }
 
@@ -1074,7 +1074,7 @@ async fn power_cut_of_a_node(space: TestNamespace) -> Result<()> {
     world.stats.add(
         "multi-master",
         "power cut of a node with a broker and a name server",
-        report,
+        &report,
     );
     check_send_gap(POWER_GAP, &report)
 }

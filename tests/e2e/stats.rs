@@ -21,9 +21,9 @@ const HEAD: &str = "| Mode | What happened | Acknowledged | Lost | Duplicates | 
 pub(crate) struct DisruptionStats(Arc<Mutex<BTreeMap<(String, String), TrafficReport>>>);
 
 impl DisruptionStats {
-    pub(crate) fn add(&self, mode: &str, what: &str, report: TrafficReport) {
+    pub(crate) fn add(&self, mode: &str, what: &str, report: &TrafficReport) {
         let mut rows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        rows.insert((mode.to_owned(), what.to_owned()), report);
+        rows.insert((mode.to_owned(), what.to_owned()), report.clone());
     }
 
     fn rows(&self) -> Vec<String> {
