@@ -8,10 +8,10 @@
 //! entry of the slot 4.
 //!
 //! Slots are accessed in random order, so the changed pages of the newest file are kept in memory
-//! and written once per second: first the entries, then the slots, and the header last. After a
-//! crash, slots can point to entries that the header does not count yet; this is repaired when the
-//! file is opened. Queries also include entries that are not written yet, so they find every
-//! visible record.
+//! and written when the index is synced: first the entries, then the slots, and the header last.
+//! After a crash, slots can point to entries that the header does not count yet; this is repaired
+//! when the file is opened. Queries also include entries that are not written yet, so they find
+//! every visible record.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -32,6 +32,8 @@ const PAGE: usize = 4096;
 const SLOTS_PER_PAGE: u32 = (PAGE / 4) as u32;
 /// Entries are kept in memory until there are this many bytes, then they are written.
 const ENTRY_BUFFER: usize = 1 << 20;
+/// Most adjacent slot pages that are written with one call.
+const MAX_PAGES_PER_WRITE: usize = 64;
 /// The slot pages are removed from memory after this many writes without a new entry.
 const IDLE_WRITES: u32 = 10;
 
@@ -328,17 +330,25 @@ impl IndexFile {
         self.idle_write_rounds = 0;
         self.write_entries(disk)?;
         let slots = self.layout.hash_slots as usize * 4;
-        for (number, page) in self.hash_slot_pages.iter_mut().enumerate() {
-            if let Some(page) = page.as_mut().filter(|page| page.dirty) {
-                let len = PAGE.min(slots - number * PAGE);
-                write_all_at(
-                    disk,
-                    &self.file,
-                    &page.bytes[..len],
-                    HEADER + (number * PAGE) as u64,
-                )?;
-                page.dirty = false;
+        let is_dirty = |page: &Option<IndexHashSlotPage>| page.as_ref().is_some_and(|p| p.dirty);
+        let runs = self
+            .hash_slot_pages
+            .chunk_by_mut(|a, b| is_dirty(a) == is_dirty(b));
+        let (mut at, mut bytes) = (0, Vec::new());
+        for pages in runs.flat_map(|run| run.chunks_mut(MAX_PAGES_PER_WRITE)) {
+            if is_dirty(&pages[0]) {
+                bytes.clear();
+                for page in pages.iter().flatten() {
+                    bytes.extend_from_slice(&page.bytes[..]);
+                }
+                bytes.truncate(slots - at);
+                write_all_at(disk, &self.file, &bytes, HEADER + at as u64)?;
+                pages
+                    .iter_mut()
+                    .flatten()
+                    .for_each(|page| page.dirty = false);
             }
+            at += pages.len() * PAGE;
         }
         write_all_at(disk, &self.file, &self.header.encode(), 0)?;
         self.has_unwritten_changes = false;

@@ -338,6 +338,8 @@ struct StoreCheckpointWriterState {
     files: StoreCheckpointFiles,
     recovery_checkpoint: CrashRecoveryCheckpoint,
     since_last_sync: Stopwatch,
+    /// The newest record of the index when that was last written.
+    index_written_phy_offset: Option<u64>,
     dispatch_synced_phy_offset: u64,
 }
 
@@ -466,6 +468,7 @@ impl MessageStore {
                 files,
                 recovery_checkpoint: offsets,
                 since_last_sync: Stopwatch::start(),
+                index_written_phy_offset: None,
                 dispatch_synced_phy_offset: recovered.dispatch_synced_phy_offset,
             }),
             signals: signals.clone(),

@@ -9,9 +9,9 @@ pub enum StoreBackgroundTaskKind {
     RequestedFlush,
     /// Syncs the log, as when its interval is over.
     Flush,
-    /// Writes queues and index to their files.
+    /// Writes the queues to their files, and takes new keys into the index.
     Dispatch,
-    /// The same, and syncs them.
+    /// Writes queues and index, and syncs them.
     SyncQueues,
     /// Checks the disk and deletes old files.
     Clean,
@@ -151,8 +151,8 @@ impl MessageStore {
         self.save_offsets(true)
     }
 
-    /// Writes queues and index to their files, then saves our own offsets. If a sync is due, or if
-    /// `last` is set, everything is synced.
+    /// Writes the queues to their files, then saves our own offsets. If a sync is due, or if `last`
+    /// is set, the index is written too, and everything is synced.
     pub(super) fn save_offsets(&self, last: bool) -> Result<(), StoreError> {
         let mut state = self.checkpoint.lock();
         let since_sync = self
@@ -175,7 +175,15 @@ impl MessageStore {
         self.drive();
         self.queues.write_dirty(self.tail_cache.min_offset())?;
         if let Some(index) = &self.index {
-            index.write()?;
+            // Nearly every key changes another page of slots, so they are written rarely. After a
+            // kill, the log is indexed again from the last record that was written.
+            let is_near = |written: u64| dispatched.abs_diff(written) < OFFSETS_BYTES;
+            if !due && state.index_written_phy_offset.is_some_and(is_near) {
+                index.catch_up()?;
+            } else {
+                index.write()?;
+                state.index_written_phy_offset = index.last_phy();
+            }
         }
         let changed = dispatched != state.recovery_checkpoint.dispatched_phy_offset
             || state.recovery_checkpoint.queue_count != self.queues.count_on_disk() as u64;

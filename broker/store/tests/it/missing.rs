@@ -362,6 +362,44 @@ fn the_units_of_a_deleted_topic_are_not_taken_for_missing() {
 }
 
 #[test]
+fn keys_that_were_only_in_memory_are_indexed_again_after_a_kill() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = small(dir.path());
+    config.spawns_background_threads = false;
+    // Several runs of pages with slots, and a last page that is not full.
+    (config.max_hash_slot_num, config.max_index_num) = (100_000, 10_000);
+    let store = open_at(config.clone(), TestClock::at(START_MS));
+    let index_file = || {
+        let mut files = fs::read_dir(dir.path().join("index")).unwrap();
+        fs::read(files.next().unwrap().unwrap().path()).unwrap()
+    };
+    let key = |n: usize| format!("k{}", n * n * 7919);
+    let mut written = Vec::new();
+    for n in 0..COUNT {
+        let key = &key(n);
+        let message = TestMessage {
+            body: b"x",
+            key,
+            ..Default::default()
+        };
+        append(&store, "t", 0, &[message]).unwrap();
+        store.drive_blocking();
+        if n == 500 {
+            store.step(StoreBackgroundTaskKind::SyncQueues);
+            written = index_file();
+        }
+    }
+    store.step(StoreBackgroundTaskKind::Dispatch);
+    assert!(index_file() == written, "the index waits for its next sync");
+    crash(store);
+    let store = open_at(config, TestClock::at(START_MS));
+    for n in 0..COUNT {
+        let found = store.query("t", &key(n), 64, 0, i64::MAX).unwrap();
+        assert_eq!(found.records.len(), 1, "{n}");
+    }
+}
+
+#[test]
 fn files_of_others_are_left_alone() {
     let (dir, places) = filled(Shutdown::Clean);
     let root = dir.path();
