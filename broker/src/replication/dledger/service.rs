@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -28,10 +29,11 @@ use broker_raft::member::{
     RaftRole, RaftSettings, RaftStatus, TICK_MS, stall_timeout,
 };
 use protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
+use runtime::sync::Mutex;
 use runtime::sync::mpsc;
-use runtime::sync::{Condvar, Mutex};
 use store::MessageStore;
-use tokio::time::Instant;
+use tokio::sync::Notify;
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::health::RaftDriverWatchdog;
 use super::log::{PersistedRaftState, RaftCommitLog, RaftEntryIndexAssigner, RaftStateFile};
@@ -81,7 +83,7 @@ enum RaftDriverEvent {
 #[derive(Default)]
 struct RaftDriverInbox {
     events: Mutex<RaftDriverEventQueue>,
-    event_arrived: Condvar,
+    event_arrived: Notify,
 }
 
 /// Messages to the group's thread. The transport limits the bytes of each member's messages; other
@@ -118,17 +120,23 @@ impl RaftDriverInbox {
         events.queue.clear();
     }
 
-    fn take(&self, until: Instant) -> VecDeque<RaftDriverEvent> {
-        let mut events = self.events.lock();
-        while events.queue.is_empty() && !events.has_pending_wakeup {
-            if self
-                .event_arrived
-                .wait_until(&mut events, until.into_std())
-                .timed_out()
-            {
-                break;
+    /// Waits for an event, a wake-up or the next tick. The transport's tasks get to run in any case.
+    async fn take(&self, mut next_tick: Pin<&mut Sleep>) -> VecDeque<RaftDriverEvent> {
+        let has_work = || {
+            let events = self.events.lock();
+            !events.queue.is_empty() || events.has_pending_wakeup
+        };
+        if has_work() || next_tick.deadline() <= Instant::now() {
+            tokio::task::yield_now().await;
+        }
+        while !has_work() {
+            tokio::select! {
+                biased;
+                () = self.event_arrived.notified() => {}
+                () = next_tick.as_mut() => break,
             }
         }
+        let mut events = self.events.lock();
         events.has_pending_wakeup = false;
         std::mem::take(&mut events.queue)
     }
@@ -310,7 +318,9 @@ impl DLedgerHandle {
             sync_flush: flushed,
         };
         let peers = Arc::new(RaftPeerIdentities::new(identity.clone()));
+        let runtime = runtime::task::current_thread_runtime()?;
         let transport = RaftPeerTransport::start(
+            &runtime,
             identity,
             prepared.listener,
             Arc::new(RaftTransportEventForwarder {
@@ -345,7 +355,7 @@ impl DLedgerHandle {
         };
         let driver_failure = Arc::clone(&failure);
         let thread = runtime::thread::spawn("dledger", move || {
-            let run = std::panic::AssertUnwindSafe(|| driver.run());
+            let run = std::panic::AssertUnwindSafe(|| runtime.block_on(driver.run()));
             let reason = match std::panic::catch_unwind(run) {
                 Ok(Ok(())) => None,
                 Ok(Err(error)) => Some(RaftDriverError::Member(Arc::new(error))),
@@ -357,7 +367,7 @@ impl DLedgerHandle {
                 driver.resign();
             }
             driver.inbox.close();
-            driver.transport.stop();
+            drop(runtime);
             driver.watchdog.end();
         })?;
         let (watched, of) = (Arc::clone(&watchdog), Arc::downgrade(broker));
@@ -640,13 +650,18 @@ struct RaftDriver {
 }
 
 impl RaftDriver {
-    fn run(&mut self) -> Result<(), RaftMemberError> {
+    /// Blocks its thread between the waits for events, for example to sync the hard state.
+    async fn run(&mut self) -> Result<(), RaftMemberError> {
         let tick = Duration::from_millis(TICK_MS);
         let conf = self.member.status().membership;
         self.connect(&conf);
         let mut next = Instant::now() + tick;
+        let mut timer = pin!(sleep_until(next));
         loop {
-            let events = self.inbox.take(next);
+            if timer.deadline() != next {
+                timer.as_mut().reset(next);
+            }
+            let events = self.inbox.take(timer.as_mut()).await;
             for event in events {
                 match event {
                     RaftDriverEvent::Message(m) => self.member.step(m.message, &m.entry_bytes)?,
@@ -669,7 +684,7 @@ impl RaftDriver {
                     }
                     RaftDriverEvent::Stop => return Ok(()),
                 }
-                self.process_output()?;
+                self.process_output().await?;
             }
             self.member.propose_pending()?;
             let mut ticks = 0;
@@ -682,7 +697,7 @@ impl RaftDriver {
             if ticks == MAX_TICKS_AT_ONCE {
                 next = Instant::now() + tick;
             }
-            self.process_output()?;
+            self.process_output().await?;
             self.watchdog.beat();
             self.restore_role()?;
             let changed = std::mem::take(&mut self.is_status_stale);
@@ -701,7 +716,7 @@ impl RaftDriver {
     }
 
     /// Writes the log and carries out decisions until there are none left.
-    fn process_output(&mut self) -> Result<(), RaftMemberError> {
+    async fn process_output(&mut self) -> Result<(), RaftMemberError> {
         loop {
             self.store.drive();
             if let Some(reason) = self.store.poisoned() {
@@ -709,9 +724,13 @@ impl RaftDriver {
             }
             self.member.persisted()?;
             let out = self.member.take_output();
-            let again =
-                !out.messages.is_empty() || out.new_commit.is_some() || out.new_role.is_some();
+            let has_messages = !out.messages.is_empty();
+            let again = has_messages || out.new_commit.is_some() || out.new_role.is_some();
             self.act(out)?;
+            if has_messages {
+                // The transport sends them before the next write, which may be slow.
+                tokio::task::yield_now().await;
+            }
             if !again {
                 return Ok(());
             }

@@ -6,14 +6,14 @@
 //! `length of its frames (4)`, the message ([`RaftPeerMessage::encode`]), its frames. An invalid or
 //! too long message closes the connection. Messages may get lost; Raft does not need more.
 //!
-//! The transport has one thread of its own, which never waits for the group's thread. Instead, each
-//! member has a limit of bytes that were received and not handled yet. When a member has reached
-//! it, nothing more is read from its connection.
+//! The transport's tasks run on the group's thread whenever that waits, so a message is read,
+//! handled and answered without waking another thread. Each member has a limit of bytes that were
+//! received and not handled yet. When a member has reached it, nothing more is read from its
+//! connection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::SocketAddr;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,7 +73,7 @@ const ENVELOPE: usize = 512;
 /// At most one warning about refused connections is logged in this time.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Gets messages and events on the transport's thread, so its methods must not wait.
+/// Gets messages and events in the transport's tasks, so its methods must not wait.
 pub trait RaftTransportEventHandler: Send + Sync + 'static {
     /// A message arrived. It counts against its sender's limit until it is dropped.
     fn on_message(&self, delivery: InboundRaftMessage);
@@ -168,21 +168,19 @@ pub struct RaftPeerTransport {
     handler: Arc<dyn RaftTransportEventHandler>,
     peers: Mutex<BTreeMap<u64, OutboundChannelsToRaftPeer>>,
     inbound: Arc<Mutex<InboundRaftConnections>>,
-    stop: CancellationToken,
-    thread: Mutex<Option<runtime::thread::JoinHandle>>,
 }
 
 impl RaftPeerTransport {
-    /// Starts to listen.
+    /// Starts to listen. The connections make progress while the caller blocks on `runtime`, and
+    /// end with it.
     pub fn start(
+        runtime: &runtime::task::Runtime,
         identity: RaftHandshakeMemberInfo,
         listener: runtime::net::UnregisteredTcpListener,
         receiver: Arc<dyn RaftTransportEventHandler>,
         tls: Arc<TlsContext>,
     ) -> io::Result<Self> {
-        let runtime = runtime::task::current_thread_runtime()?;
         let handle = runtime.handle().clone();
-        let stop = CancellationToken::new();
         let listener = {
             let _inside = runtime.enter();
             listener.register()?
@@ -195,14 +193,8 @@ impl RaftPeerTransport {
             warning_throttle: WarningThrottle::default(),
             tls: Arc::clone(&tls),
         });
-        let accepting = accept(listener, acceptor, stop.clone());
-        let handler = Arc::clone(&receiver);
-        let thread = runtime::thread::spawn("dledger-peers", move || {
-            let run = AssertUnwindSafe(|| runtime.block_on(accepting));
-            if catch_unwind(run).is_err() {
-                handler.on_failure();
-            }
-        })?;
+        let accepting = handle.spawn(accept(listener, acceptor));
+        handle.spawn(report_panic(accepting, Arc::clone(&receiver)));
         Ok(Self {
             runtime: handle,
             identity,
@@ -211,8 +203,6 @@ impl RaftPeerTransport {
             handler: receiver,
             peers: Mutex::default(),
             inbound,
-            stop,
-            thread: Mutex::new(Some(thread)),
         })
     }
 
@@ -231,7 +221,7 @@ impl RaftPeerTransport {
             if id == self.identity.id || peers.contains_key(&id) {
                 continue;
             }
-            let stop = self.stop.child_token();
+            let stop = CancellationToken::new();
             let outboxes = RaftChannelKind::ALL.map(|channel| {
                 let outbox = Arc::new(RaftPeerOutbox::new(channel));
                 let calling = connect_loop(
@@ -296,14 +286,6 @@ impl RaftPeerTransport {
         frames(&mut bytes)?;
         outbox.push(bytes);
         Ok(true)
-    }
-
-    /// Closes all connections and waits for the thread.
-    pub fn stop(&self) {
-        self.stop.cancel();
-        if let Some(thread) = self.thread.lock().take() {
-            let _ = thread.join();
-        }
     }
 }
 
@@ -462,14 +444,14 @@ impl InboundRaftConnections {
         self.peer_ids = ids;
     }
 
-    fn came(&mut self, stop: &CancellationToken) -> InboundRaftConnection {
+    fn came(&mut self) -> InboundRaftConnection {
         self.last_accept_sequence += 1;
         if self.awaiting_handshake.len() >= MAX_PENDING_HANDSHAKES
             && let Some(oldest) = self.awaiting_handshake.pop_front()
         {
             oldest.stop.cancel();
         }
-        let (serial, stop) = (self.last_accept_sequence, stop.child_token());
+        let (serial, stop) = (self.last_accept_sequence, CancellationToken::new());
         self.awaiting_handshake.push_back(InboundRaftConnection {
             accept_sequence: serial,
             stop: stop.clone(),
@@ -591,17 +573,9 @@ impl RaftConnectionAcceptor {
     }
 }
 
-async fn accept(
-    listener: TcpListener,
-    acceptor: Arc<RaftConnectionAcceptor>,
-    stop: CancellationToken,
-) {
+async fn accept(listener: TcpListener, acceptor: Arc<RaftConnectionAcceptor>) {
     loop {
-        let accepted = tokio::select! {
-            () = stop.cancelled() => return,
-            accepted = listener.accept() => accepted,
-        };
-        let (stream, peer) = match accepted {
+        let (stream, peer) = match listener.accept().await {
             Ok((stream, peer)) => (stream, canonical(peer)),
             Err(error) => {
                 acceptor.complain(None, &error);
@@ -609,7 +583,7 @@ async fn accept(
                 continue;
             }
         };
-        let caller = acceptor.inbound.lock().came(&stop);
+        let caller = acceptor.inbound.lock().came();
         let (acceptor, handler) = (Arc::clone(&acceptor), Arc::clone(&acceptor.handler));
         let task = runtime::task::spawn(async move {
             let ended = tokio::select! {
@@ -834,11 +808,14 @@ mod tests {
         handler: Arc<RecordingHandler>,
         events: mpsc::Receiver<RecordedEvent>,
         port: String,
+        stop: CancellationToken,
+        thread: Option<std::thread::JoinHandle<()>>,
     }
 
     impl Drop for TestPeer {
         fn drop(&mut self) {
-            self.transport.stop();
+            self.stop.cancel();
+            self.thread.take().unwrap().join().unwrap();
         }
     }
 
@@ -854,10 +831,17 @@ mod tests {
             refused,
         });
         let receiver: Arc<dyn RaftTransportEventHandler> = Arc::<RecordingHandler>::clone(&handler);
+        let (runtime, tls) = (
+            runtime::task::current_thread_runtime().unwrap(),
+            TlsContext::disabled(),
+        );
         let transport =
-            RaftPeerTransport::start(identity(id), listener, receiver, TlsContext::disabled())
-                .unwrap();
+            RaftPeerTransport::start(&runtime, identity(id), listener, receiver, tls).unwrap();
+        let stop = CancellationToken::new();
+        let stopped = stop.clone().cancelled_owned();
         TestPeer {
+            stop,
+            thread: Some(std::thread::spawn(move || runtime.block_on(stopped))),
             transport,
             handler,
             events,
