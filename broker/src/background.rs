@@ -2,14 +2,40 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::service::{ServiceRunner, ThreadedOrManualServiceMode};
+use broker_core::service::{
+    Service, ServiceNextStepSchedule, ServiceRunner, ServiceWakeupSignal,
+    ThreadedOrManualServiceMode,
+};
+use runtime::event_loop::EventLoop;
 
 use crate::master_services::{MasterOnlyServices, MasterServiceSupervisor};
 use crate::replication::acting_master::SlaveActingMasterService;
 use crate::retention::compaction::CompactionService;
 use crate::state_log::StateLogSyncAndExportService;
+
+/// Longest time for which a write that hangs holds up all connections.
+const EVENT_LOOP_WATCH_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Calls [`EventLoop::relieve`]. It has a thread of its own, because any other may wait for the
+/// same disk.
+struct EventLoopWatchdog {
+    event_loop: EventLoop,
+    signal: Arc<ServiceWakeupSignal>,
+}
+
+impl Service for EventLoopWatchdog {
+    fn signal(&self) -> &Arc<ServiceWakeupSignal> {
+        &self.signal
+    }
+
+    fn step(&mut self) -> ServiceNextStepSchedule {
+        self.event_loop.relieve();
+        ServiceNextStepSchedule::After(EVENT_LOOP_WATCH_INTERVAL)
+    }
+}
 
 pub(crate) struct BackgroundServices {
     state: Arc<BrokerState>,
@@ -19,6 +45,7 @@ pub(crate) struct BackgroundServices {
     pub(crate) compaction: ServiceRunner,
     pub(crate) timer_message_delivery: ServiceRunner,
     state_log: ServiceRunner,
+    event_loop_watchdog: ServiceRunner,
 }
 
 impl BackgroundServices {
@@ -38,11 +65,16 @@ impl BackgroundServices {
             compaction: runner("compaction"),
             timer_message_delivery: runner("timers"),
             state_log: runner("state-log"),
+            event_loop_watchdog: runner("loop-watchdog"),
         }
     }
 
     pub(crate) fn start(&self, compaction: &Arc<CompactionService>) -> io::Result<()> {
         let state = &self.state;
+        self.event_loop_watchdog.start(EventLoopWatchdog {
+            event_loop: state.event_loop.clone(),
+            signal: Arc::default(),
+        })?;
         self.compaction.start(compaction.service())?;
         if state.timers.settings().enabled {
             self.timer_message_delivery.start(state.timers.service())?;
@@ -67,5 +99,6 @@ impl BackgroundServices {
         self.timer_message_delivery.stop();
         stop_replication();
         self.state_log.stop();
+        self.event_loop_watchdog.stop();
     }
 }

@@ -4,7 +4,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::access::plain;
@@ -37,6 +37,7 @@ use config::broker::BrokerRole;
 use config::listeners::ExternalListener;
 use remoting::server::{self, ServerConfig};
 use remoting::{TlsContext, http};
+use runtime::event_loop::EventLoop;
 use runtime::net::TcpListener;
 use runtime::sync::Mutex;
 use store::{
@@ -46,7 +47,6 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::append::group_commit;
 use crate::authorization::{Authorizer, watch_accounts};
 use crate::background::BackgroundServices;
 use crate::context::BrokerContext;
@@ -236,10 +236,7 @@ impl Broker {
             }
         };
         let broker = Arc::new(Self {
-            context: Arc::new(BrokerContext {
-                state: Arc::clone(&state),
-                dledger: OnceLock::new(),
-            }),
+            context: BrokerContext::new(&state),
             ha: Arc::new(HaService::new(failover)),
             health,
             stop: CancellationToken::new(),
@@ -307,8 +304,8 @@ impl Broker {
             self.spawn(watch_accounts(Arc::clone(acl), self.stop.clone()));
         }
         for (listener, external) in listeners.grpc {
-            let (state, stop) = (Arc::clone(state), self.stop.clone());
-            self.spawn(gateway::serve(state, listener, external, stop));
+            let (context, stop) = (Arc::clone(&self.context), self.stop.clone());
+            self.spawn(gateway::serve(context, listener, external, stop));
         }
     }
 
@@ -382,6 +379,7 @@ impl Broker {
                 .outbox_hard_limit_bytes
                 .max(2 * memory.responses.limit()),
             memory: memory.clone(),
+            event_loop: self.state.event_loop.clone(),
             requires_authentication: authorizer.is_some(),
             tls: Some(Arc::clone(&self.state.node.tls)),
             requires_tls: port.requires_tls,
@@ -635,7 +633,7 @@ fn listen_to_store(
     let (weak, ha) = (Arc::downgrade(state), Arc::downgrade(ha));
     store.on_watermark(Box::new(move |marks| {
         if let (Some(state), Some(ha)) = (weak.upgrade(), ha.upgrade()) {
-            ha.log_moved();
+            ha.log_moved(&state.event_loop);
             watermark_moved(&state, &marks);
         }
     }));
@@ -667,8 +665,7 @@ fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[DispatchedMessage])
 
 fn watermark_moved(state: &Arc<BrokerState>, marks: &CommitLogWatermarks) {
     // If a thread of the store calls this, it should continue to write or flush soon.
-    let elsewhere =
-        !group_commit::is_worker() && state.pending_send_acks.waiting() > MAX_INLINE_ACKS;
+    let elsewhere = !EventLoop::is_current() && state.pending_send_acks.waiting() > MAX_INLINE_ACKS;
     state.watermark_moved(marks, elsewhere);
 }
 

@@ -16,7 +16,6 @@ use config::broker::{
 use config::jvm_args::{self, ParsedJavaLauncherArgs};
 use config::system_properties::{ACL_PATHS, DISK_RATIOS, JvmSystemProperties, NAMESRV_DOMAIN};
 
-use crate::append::group_commit;
 use crate::broker::{Broker, export_metadata};
 use crate::proxy_config::{DEFAULT_GRPC_PORT, ProxyConfig};
 
@@ -316,8 +315,7 @@ pub fn runtime(settings: &BrokerSettings) -> anyhow::Result<tokio::runtime::Runt
         workers
     };
     memory::allocator::configure();
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    group_commit::install(&mut runtime)
+    tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)
         .thread_stack_size(WORKER_STACK_BYTES)
         .thread_name("broker")

@@ -6,6 +6,7 @@ use broker_core::BrokerState;
 use broker_core::node::BrokerLifecyclePhase;
 use remoting::http::HealthProbeFailure;
 
+use crate::append::group_commit::GroupCommit;
 use crate::replication::dledger::service::DLedgerHandle;
 use crate::replication::ha;
 
@@ -15,9 +16,18 @@ pub(crate) struct BrokerContext {
     pub(crate) state: Arc<BrokerState>,
     /// The dledger group, if the broker is a member of one.
     pub(crate) dledger: OnceLock<DLedgerHandle>,
+    pub(crate) group_commit: Arc<GroupCommit>,
 }
 
 impl BrokerContext {
+    pub(crate) fn new(state: &Arc<BrokerState>) -> Arc<Self> {
+        Arc::new(Self {
+            state: Arc::clone(state),
+            dledger: OnceLock::new(),
+            group_commit: GroupCommit::new(state),
+        })
+    }
+
     /// Whether the broker serves clients; the error says why not.
     pub(crate) fn ready(&self) -> Result<(), HealthProbeFailure> {
         let broker = &self.state;

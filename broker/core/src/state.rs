@@ -10,6 +10,7 @@ use config::broker::{BrokerConfig, BrokerRole, FlushDiskType};
 use memory::SendBufferInterner;
 use protocol::response_code;
 use remoting::RemotingClient;
+use runtime::event_loop::EventLoop;
 use runtime::sync::{Condvar, Mutex};
 use store::{CommitLogWatermarks, MessageStore, PutError};
 use tokio::sync::{Semaphore, oneshot};
@@ -177,6 +178,8 @@ pub struct BrokerState {
     pub routes: TopicRouteCache,
     /// Threads and memory for requests that are not served on their connection's task.
     pub pools: SlowRequestResourcePools,
+    /// Runs the connections of clients.
+    pub event_loop: EventLoop,
     /// Threads that block until the log is written.
     write_waiters: CommitLogWritePositionCondvar,
 }
@@ -366,6 +369,7 @@ impl BrokerState {
             acting_master: ActingMasterState::default(),
             other_masters_client: master_client,
             pools: SlowRequestResourcePools::new(),
+            event_loop: EventLoop::default(),
             write_waiters: CommitLogWritePositionCondvar::default(),
         }
     }

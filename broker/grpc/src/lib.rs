@@ -14,7 +14,6 @@ pub mod fuzz;
 pub mod message;
 mod server;
 mod service;
-mod wakeup;
 mod wire;
 
 pub use server::{GrpcServerLimits, serve};

@@ -596,7 +596,7 @@ values! {
     /// [`SystemProperties::message_type`].
     message_type { NORMAL = 1, FIFO = 2, DELAY = 3, TRANSACTION = 4, LITE = 5, PRIORITY = 6 }
     /// [`Digest::kind`].
-    digest { MD5 = 2 }
+    digest { CRC32 = 1, MD5 = 2 }
     /// [`SystemProperties::body_encoding`].
     encoding { IDENTITY = 1, GZIP = 2 }
     /// [`FilterExpression::kind`].

@@ -15,6 +15,7 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use memory::{ConnectionTaskSet, MemoryBudget};
+use runtime::event_loop::EventLoop;
 use runtime::net::{TcpListener, TcpStream};
 use runtime::sync::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -22,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::budget::{CALL_WINDOW, CONNECTION_WINDOW, GrpcConnectionMemoryBudget};
 use crate::service::{GrpcCallContext, MessagingService};
-use crate::wakeup::poll_until_idle;
 use crate::wire::{self, GrpcError, GrpcRequestStream, GrpcResponseBody};
 
 const SERVICE: &str = "/apache.rocketmq.v2.MessagingService/";
@@ -52,6 +52,8 @@ pub struct GrpcServerLimits {
     pub shutdown_grace_period: Duration,
     /// Memory for requests and unsent responses.
     pub memory: MemoryBudget,
+    /// Runs the connections with their calls.
+    pub event_loop: EventLoop,
 }
 
 /// Serves connections until `stop` is cancelled. `accept` may encrypt a new connection, or refuse
@@ -101,7 +103,7 @@ pub async fn serve<S, A, F, IO>(
                         connection(stream, client, requests, budget, service, end).await;
                     }
                 };
-                if !connections.spawn(is_identified, task) {
+                if !connections.spawn(is_identified, limits.event_loop.run(task)) {
                     tracing::warn!(%peer, "closed a gRPC connection, because there are too many");
                 }
             }
@@ -172,7 +174,7 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
     tokio::pin!(stopped);
     let (mut is_known, mut is_stopped) = (false, false);
     let (mut calls, mut review) = (FuturesUnordered::new(), None);
-    let ended = poll_until_idle(|cx| {
+    let ended = std::future::poll_fn(|cx| {
         let asks = !is_known || end.is_triggered.load(Ordering::Acquire);
         is_known = true;
         if asks && !is_stopped && stopped.as_mut().poll(cx).is_ready() {

@@ -2,32 +2,27 @@
 //!
 //! With many connections and one request in flight on each, every read from a socket returns one
 //! message. Writing each message separately would cost a `pwrite`, a dispatch and several locks for
-//! each. Instead a worker thread collects the messages of all connections that it serves. This is
-//! its *turn*. The turn ends when the thread has nothing else to do, or at the limits below; tokio
-//! calls a hook right before it parks a worker ([`install`]). Then one call writes all messages,
-//! and this thread sends their responses. A single message is written at once, because its thread
-//! is about to sleep anyway.
-//!
-//! Threads without the hook (tests, other runtimes) have no turns; there each read is written
-//! directly.
+//! each. Instead the first message of a batch spawns a task on the event loop, which runs after all
+//! connections that are ready by then. It writes their messages with one call, and sends the
+//! responses. A single message is written at once, because no other task is ready.
 
-use std::cell::{Cell, RefCell};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::task::{Poll, Waker};
 
 use broker_core::BrokerState;
 use broker_core::ack::{DurabilityWaiter, PendingSendAck, SendAck, SendAckLevel};
 use bytes::BytesMut;
 use protocol::response_code;
 use remoting::Connection;
+use runtime::sync::{Mutex, MutexGuard};
 use store::CommitLogWatermarks;
 use tokio::time::Instant;
 
 use crate::request_error::RequestError;
 
-/// Limit of socket reads in one turn, so that a thread that always has work still ends its turns.
+/// Limit of socket reads in one batch, for a connection that always has more to read.
 const MAX_READS: usize = 64;
-/// Limit of message bytes in one turn, so that they are still in the CPU cache when they are
+/// Limit of message bytes in one batch, so that they are still in the CPU cache when they are
 /// written.
 const MAX_BYTES: usize = 128 * 1024;
 
@@ -96,74 +91,143 @@ impl<'a> SendAckWriter<'a> {
     }
 }
 
-thread_local! {
-    /// Whether this thread is a worker with the hook.
-    static TELLS: Cell<bool> = const { Cell::new(false) };
-    static TURN: RefCell<GroupCommitBatch> = RefCell::default();
+/// Collects what the connections of a broker have appended.
+pub(crate) struct GroupCommit {
+    broker: Arc<BrokerState>,
+    batches: Mutex<GroupCommitBatches>,
+}
+
+#[derive(Default)]
+struct GroupCommitBatches {
+    open: GroupCommitBatch,
+    /// Empty batches that keep their buffers, at most one for each thread.
+    spare: Vec<GroupCommitBatch>,
+    /// A task that will commit `open` is in the run queue.
+    is_scheduled: bool,
 }
 
 #[derive(Default)]
 struct GroupCommitBatch {
-    /// The broker whose log must be written; `None` while nothing was appended.
-    broker: Option<Arc<BrokerState>>,
     /// The connections of the responses, each with the number of its responses.
     ack_counts_by_connection: Vec<(Arc<Connection>, usize)>,
     acks: Vec<PendingSendAck>,
+    /// The tasks that wait in [`GroupCommit::write`].
+    wakers: Vec<Waker>,
     socket_read_count: usize,
     request_bytes: usize,
     response_buffer: BytesMut,
     msg_id_buffer: String,
 }
 
-/// Makes the workers of a runtime end their turns before they sleep.
-pub fn install(runtime: &mut tokio::runtime::Builder) -> &mut tokio::runtime::Builder {
-    runtime.on_thread_park(|| {
-        TELLS.set(true);
-        end();
-    })
-}
-
-/// Whether this thread is a worker of such a runtime.
-pub fn is_worker() -> bool {
-    TELLS.get()
-}
-
-/// Keeps the messages and responses of one socket read for the end of this thread's turn. Returns
-/// false if this thread has no turns; then the caller must write the log.
-pub fn enqueue(
-    broker: &Arc<BrokerState>,
-    connection: &Arc<Connection>,
-    answers: &mut Vec<PendingSendAck>,
-) -> bool {
-    if !TELLS.get() {
-        return false;
+impl GroupCommit {
+    pub(crate) fn new(broker: &Arc<BrokerState>) -> Arc<Self> {
+        Arc::new(Self {
+            broker: Arc::clone(broker),
+            batches: Mutex::default(),
+        })
     }
-    let another = |turn: &GroupCommitBatch| {
-        turn.broker
-            .as_ref()
-            .is_some_and(|b| !Arc::ptr_eq(b, broker))
-    };
-    if TURN.with_borrow(another) {
-        end();
-    }
-    let full = TURN.with_borrow_mut(|turn| {
-        turn.broker.get_or_insert_with(|| Arc::clone(broker));
-        turn.socket_read_count += 1;
-        if !answers.is_empty() {
-            turn.request_bytes += answers
-                .iter()
-                .map(|one| one.ack.request_bytes)
-                .sum::<usize>();
-            turn.ack_counts_by_connection
-                .push((Arc::clone(connection), answers.len()));
-            turn.acks.append(answers);
+
+    /// Takes the responses of one socket read, and has them sent when its messages are written.
+    pub(crate) fn enqueue(
+        self: &Arc<Self>,
+        connection: &Arc<Connection>,
+        acks: &mut Vec<PendingSendAck>,
+    ) {
+        let mut batches = self.batches.lock();
+        let batch = &mut batches.open;
+        batch.socket_read_count += 1;
+        if !acks.is_empty() {
+            batch.request_bytes += acks.iter().map(|one| one.ack.request_bytes).sum::<usize>();
+            (batch.ack_counts_by_connection).push((Arc::clone(connection), acks.len()));
+            batch.acks.append(acks);
         }
-        turn.socket_read_count >= MAX_READS || turn.request_bytes >= MAX_BYTES
-    });
-    if full {
-        end();
+        if batch.socket_read_count >= MAX_READS || batch.request_bytes >= MAX_BYTES {
+            self.commit_open(batches);
+        } else {
+            self.schedule(batches);
+        }
     }
-    true
+
+    /// Has what the caller has appended written with the next batch, also if it is cancelled after
+    /// its first poll. It may return earlier: only [`ResponseDurabilityRequirement::wait`] tells.
+    pub(crate) async fn write(self: &Arc<Self>) {
+        let mut is_enqueued = false;
+        std::future::poll_fn(|cx| {
+            if std::mem::replace(&mut is_enqueued, true) {
+                return Poll::Ready(());
+            }
+            let mut batches = self.batches.lock();
+            batches.open.wakers.push(cx.waker().clone());
+            self.schedule(batches);
+            Poll::Pending
+        })
+        .await;
+    }
+
+    fn schedule(self: &Arc<Self>, mut batches: MutexGuard<'_, GroupCommitBatches>) {
+        // A simulation that runs the store's threads as steps has no tasks for connections either.
+        if !self.broker.store.config().spawns_background_threads {
+            return self.commit_open(batches);
+        }
+        if std::mem::replace(&mut batches.is_scheduled, true) {
+            return;
+        }
+        drop(batches);
+        let group_commit = Arc::downgrade(self);
+        self.broker.event_loop.spawn(async move {
+            if let Some(group_commit) = group_commit.upgrade() {
+                group_commit.commit();
+            }
+        });
+    }
+
+    /// Writes the open batch and sends its responses. Another thread may still be sending those of
+    /// the batch before.
+    fn commit(&self) {
+        let mut batches = self.batches.lock();
+        batches.is_scheduled = false;
+        if batches.open.socket_read_count + batches.open.wakers.len() > 0 {
+            self.commit_open(batches);
+        }
+    }
+
+    fn commit_open(&self, mut batches: MutexGuard<'_, GroupCommitBatches>) {
+        let next = batches.spare.pop().unwrap_or_default();
+        let mut batch = std::mem::replace(&mut batches.open, next);
+        drop(batches);
+        batch.commit(&self.broker);
+        self.batches.lock().spare.push(batch);
+    }
+}
+
+impl GroupCommitBatch {
+    fn commit(&mut self, broker: &BrokerState) {
+        (self.socket_read_count, self.request_bytes) = (0, 0);
+        broker.store.drive();
+        self.wakers.drain(..).for_each(Waker::wake);
+        if self.acks.is_empty() {
+            return;
+        }
+        let mut round = SendAckWriter::new(broker);
+        let mut acks = self.acks.drain(..);
+        for (connection, count) in self.ack_counts_by_connection.drain(..) {
+            self.response_buffer.clear();
+            round.write_acks(
+                &connection,
+                acks.by_ref().take(count),
+                &mut self.response_buffer,
+                &mut self.msg_id_buffer,
+            );
+            if !self.response_buffer.is_empty() {
+                connection.send_encoded(&self.response_buffer);
+            }
+        }
+        round.end();
+        // Responses to pops have passed through it, and it belongs to no budget.
+        if self.response_buffer.capacity() > memory::LARGE_BYTES {
+            self.response_buffer = BytesMut::new();
+        }
+    }
 }
 
 /// What must have happened to the log before a request is answered.
@@ -230,71 +294,5 @@ impl ResponseDurabilityRequirement {
         }
         broker.node.metrics.put_latency.record(received.elapsed());
         Ok(())
-    }
-}
-
-/// Writes what a task has appended, after the other tasks of this thread have added their records:
-/// the first of them that goes on writes for all. The log is also written if the task is cancelled.
-pub(crate) fn write(broker: &BrokerState) -> impl Future<Output = ()> {
-    struct WriteCommitLogOnDrop<'a>(&'a BrokerState);
-    impl Drop for WriteCommitLogOnDrop<'_> {
-        fn drop(&mut self) {
-            self.0.store.drive();
-        }
-    }
-    let drive = WriteCommitLogOnDrop(broker);
-    async move {
-        let _drive = drive;
-        tokio::task::yield_now().await;
-    }
-}
-
-/// Ends this thread's turn: writes its messages and sends the responses.
-pub fn end() {
-    let Some(mut turn) = TURN
-        .try_with(|turn| {
-            let mut turn = turn.borrow_mut();
-            turn.broker.is_some().then(|| std::mem::take(&mut *turn))
-        })
-        .ok()
-        .flatten()
-    else {
-        return;
-    };
-    // tokio does not catch panics of the hook, and the worker thread must survive.
-    if catch_unwind(AssertUnwindSafe(|| turn.run())).is_err() {
-        tracing::error!("writing and answering the sends of one turn panicked");
-        turn = GroupCommitBatch::default();
-    }
-    TURN.set(turn);
-}
-
-impl GroupCommitBatch {
-    fn run(&mut self) {
-        (self.socket_read_count, self.request_bytes) = (0, 0);
-        let Some(broker) = self.broker.take() else {
-            return;
-        };
-        broker.store.drive();
-        let mut round = SendAckWriter::new(&broker);
-        let mut answers = self.acks.drain(..);
-        for (connection, count) in self.ack_counts_by_connection.drain(..) {
-            self.response_buffer.clear();
-            let these = answers.by_ref().take(count);
-            round.write_acks(
-                &connection,
-                these,
-                &mut self.response_buffer,
-                &mut self.msg_id_buffer,
-            );
-            if !self.response_buffer.is_empty() {
-                connection.send_encoded(&self.response_buffer);
-            }
-        }
-        round.end();
-        // Responses to pops have passed through it, and it belongs to no budget.
-        if self.response_buffer.capacity() > memory::LARGE_BYTES {
-            self.response_buffer = BytesMut::new();
-        }
     }
 }

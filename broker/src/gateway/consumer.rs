@@ -20,7 +20,6 @@ use tokio::time::Instant;
 use super::delivery::ReceiveMessageStream;
 use super::session::LEASE_MS;
 use super::{GrpcCaller, GrpcGateway, filter_of, group_of};
-use crate::append::group_commit;
 use crate::authorization::Authorized;
 use crate::blocking::run_blocking;
 use crate::forward::{ForwardToMasterPolicy, MasterForwardingConnection};
@@ -37,10 +36,6 @@ pub(super) const MAX_POLL: Duration = Duration::from_secs(20);
 const POLL_MARGIN: Duration = Duration::from_millis(500);
 /// Limits for the time that a consumer has for a message, in ms.
 const INVISIBLE_MS: RangeInclusive<i64> = 10_000..=12 * 3_600_000;
-/// Time from a pop of a push consumer until the log names it as the holder. The response must have
-/// left by then: if the broker fails before, the next master would renew the leases for hours,
-/// for a client that never got the messages. Most messages are acknowledged sooner anyway.
-const HOLDER_RECORD_DELAY: Duration = Duration::from_millis(50);
 /// Most requests that one call has in flight to the master.
 const MAX_FORWARDED_ACKS: usize = MAX_BATCH;
 
@@ -191,19 +186,12 @@ impl GrpcGateway {
             request: &job,
             popped: Some(popped),
         };
-        group_commit::write(broker).await;
+        self.group_commit.write().await;
         target.wait(broker, 0, Instant::now()).await?;
         let popped = undelivered.popped.take_if(|_| session.is_open());
         let popped = popped.ok_or_else(no_message)?;
         if is_push {
-            for part in &popped.batches {
-                session.track_leases(&job.group, part.leased_topic(&job), part.queue, part.batch);
-            }
-            let (session, count) = (Arc::clone(&session), popped.batches.len());
-            runtime::task::spawn(async move {
-                tokio::time::sleep(HOLDER_RECORD_DELAY).await;
-                session.record_holder(count);
-            });
+            session.track_leases(&job, &popped);
         }
         Ok(ReceiveMessageStream::new(broker, &job, popped))
     }
@@ -511,7 +499,7 @@ impl GrpcGateway {
 
     async fn store_leases(&self, writer: &mut PopLeaseRecordEncoder) -> Result<(), RequestError> {
         let target = leases::store_for_response(&self.broker, writer)?;
-        group_commit::write(&self.broker).await;
+        self.group_commit.write().await;
         target.wait(&self.broker, 0, Instant::now()).await
     }
 }

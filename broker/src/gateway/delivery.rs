@@ -13,7 +13,7 @@ use broker_core::pop::queue::PopBatchId;
 use bytes::Bytes;
 use grpc::GrpcResponseChunk;
 use grpc::message::{
-    Message, ReceiveMessageResponse, RecoverOrphanedTransactionCommand, Resource, Status,
+    Digest, Message, ReceiveMessageResponse, RecoverOrphanedTransactionCommand, Resource, Status,
     SystemProperties, TelemetryCommand, Timestamp, digest, encoding, message_type,
 };
 use md5::Digest as _;
@@ -80,6 +80,12 @@ impl ReceiveMessageStream {
                 popped.records.freeze(),
             )
         }
+    }
+
+    /// Uses the cheapest digest that a client with this `x-mq-language` accepts.
+    pub(super) fn for_client(mut self, language: &str) -> Self {
+        self.converter.digest_format = BodyDigestFormat::of_client(language);
+        self
     }
 
     /// The messages in the master's response to a pop; `None` if it cannot be read.
@@ -278,6 +284,7 @@ pub(super) fn transaction_check_command(stored: &Bytes) -> Option<TelemetryComma
 /// Remembers which addresses the message has as text, because neighbours mostly share them.
 #[derive(Default)]
 struct StoredToGrpcMessageConverter {
+    digest_format: BodyDigestFormat,
     last_born_host: Option<IpAddr>,
     last_store_host: Option<SocketAddr>,
 }
@@ -344,9 +351,7 @@ impl StoredToGrpcMessageConverter {
         }
         let system = message.system_properties.get_or_insert_default();
         (message.body, system.body_encoding) = body(record.sys_flag, stored.slice_ref(record.body));
-        let body_digest = system.body_digest.get_or_insert_default();
-        body_digest.kind = digest::MD5;
-        set_md5(&mut body_digest.checksum, &message.body);
+        (self.digest_format).write(system.body_digest.get_or_insert_default(), &message.body);
         let number = |text: Option<&str>| text?.parse::<i64>().ok();
         let delivery_ms = number(own.delay_seconds)
             .map(|seconds| seconds.saturating_mul(1_000))
@@ -411,12 +416,38 @@ fn set_optional(field: &mut Option<String>, value: Option<&str>) {
     }
 }
 
-/// The digest with which Java's, Go's, Python's and Node's clients check a body. Node's needs one.
-fn set_md5(text: &mut String, body: &[u8]) {
-    const HEX: &[u8; 16] = b"0123456789ABCDEF";
-    text.clear();
-    for byte in md5::Md5::digest(body) {
-        text.extend([byte >> 4, byte & 15].map(|digit| char::from(HEX[usize::from(digit)])));
+/// How a client wants the digest of a body. All accept MD5, which Apache's proxy sends. CRC-32
+/// costs far less, but the clients compare its text and do not agree on it.
+#[derive(Clone, Copy, Default)]
+enum BodyDigestFormat {
+    #[default]
+    Md5,
+    /// In upper-case hexadecimal digits, padded with zeros to this width.
+    Crc32 { width: usize },
+}
+
+impl BodyDigestFormat {
+    /// `language` is the header `x-mq-language`.
+    fn of_client(language: &str) -> Self {
+        match language {
+            "JAVA" | "GO" => Self::Crc32 { width: 1 },
+            "PYTHON" => Self::Crc32 { width: 8 },
+            _ => Self::Md5,
+        }
+    }
+
+    fn write(self, out: &mut Digest, body: &[u8]) {
+        let (kind, number, width) = match self {
+            Self::Md5 => {
+                let md5 = u128::from_be_bytes(md5::Md5::digest(body).into());
+                (digest::MD5, md5, 32)
+            }
+            Self::Crc32 { width } => (digest::CRC32, crc32fast::hash(body).into(), width),
+        };
+        out.kind = kind;
+        out.checksum.clear();
+        // Writing to a String cannot fail.
+        let _ = write!(out.checksum, "{number:0width$X}");
     }
 }
 
@@ -495,9 +526,20 @@ mod tests {
             (&*system.born_host, &*system.store_host),
             ("10.0.0.1", "10.0.0.1:10911")
         );
-        let mut digest = "of the last message".to_owned();
-        set_md5(&mut digest, b"abc");
-        assert_eq!(digest, "900150983CD24FB0D6963F7D28E17F72");
+    }
+
+    #[test]
+    fn each_client_gets_a_digest_in_the_form_that_it_compares() {
+        let mut got = Digest::default();
+        for (language, body, kind, checksum) in [
+            ("HTTP", "a", digest::MD5, "0CC175B9C0F1B6A831C399E269772661"),
+            ("JAVA", "c", digest::CRC32, "6B9DF6F"),
+            ("GO", "c", digest::CRC32, "6B9DF6F"),
+            ("PYTHON", "c", digest::CRC32, "06B9DF6F"),
+        ] {
+            BodyDigestFormat::of_client(language).write(&mut got, body.as_bytes());
+            assert_eq!((got.kind, &*got.checksum), (kind, checksum), "{language}");
+        }
     }
 
     #[test]

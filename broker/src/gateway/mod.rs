@@ -40,7 +40,9 @@ use tokio_util::sync::CancellationToken;
 use self::consumer::MAX_POLL;
 use self::route::BrokerGrpcEndpointResolver;
 use self::session::{ConsumerGroupAclRequest, GrpcSession, TICK};
+use crate::append::group_commit::GroupCommit;
 use crate::authorization::{Authorizer, ClaimedCallerIdentity, ClientProtocol, Principal};
+use crate::context::BrokerContext;
 use crate::forward::MasterConnectionsByBrokerName;
 
 /// Longest request: 32 messages of 4 MiB, as in upstream.
@@ -57,6 +59,7 @@ const MAX_NAME_BYTES: usize = 1_024;
 /// What all sessions share.
 struct GrpcGateway {
     broker: Arc<BrokerState>,
+    group_commit: Arc<GroupCommit>,
     authorizer: Option<Authorizer>,
     endpoint_resolver: BrokerGrpcEndpointResolver,
     max_sessions: usize,
@@ -122,11 +125,12 @@ struct GrpcCaller {
 /// Serves gRPC clients until `stop` is cancelled. `external`: the entry of `externalListeners` to
 /// which this port belongs.
 pub(crate) async fn serve(
-    broker: Arc<BrokerState>,
+    context: Arc<BrokerContext>,
     listener: TcpListener,
     external: Option<ExternalListener>,
     stop: CancellationToken,
 ) {
+    let broker = Arc::clone(&context.state);
     let remoting = broker.node.listen_address();
     let raw = &broker.node.settings.raw_config;
     let connections = usize::try_from(raw.max_connections).unwrap_or(1);
@@ -140,6 +144,7 @@ pub(crate) async fn serve(
         max_sessions: connections,
         sessions: RwLock::default(),
         master_connections: MasterConnectionsByBrokerName::default(),
+        group_commit: Arc::clone(&context.group_commit),
         broker,
     });
     let limits = GrpcServerLimits {
@@ -148,6 +153,7 @@ pub(crate) async fn serve(
         max_request_bytes: REQUEST_BYTES,
         shutdown_grace_period: LINGER,
         memory: gateway.broker.node.memory.clone(),
+        event_loop: gateway.broker.event_loop.clone(),
     };
     let tls = Arc::clone(&gateway.broker.node.tls);
     let proxies = gateway.broker.node.settings.trusted_proxies.clone();
@@ -580,7 +586,8 @@ impl grpc::MessagingService for GrpcGateway {
         from: GrpcCaller,
         request: ReceiveMessageRequest,
     ) -> Result<GrpcResponseChunkStream, Status> {
-        Ok(Box::new(self.receive(&from, request).await?))
+        let messages = self.receive(&from, request).await?;
+        Ok(Box::new(messages.for_client(from.call.language())))
     }
 
     async fn ack_message(

@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use super::messages::{self, TransactionId, ValidatedGrpcMessage, failed};
 use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, owner, system_topic, topic_not_found, topic_of};
-use crate::append::group_commit::{self, ResponseDurabilityRequirement};
+use crate::append::group_commit::ResponseDurabilityRequirement;
 use crate::append::half_message::TransactionDecision;
 use crate::authorization::Principal;
 use crate::blocking::run_blocking;
@@ -156,7 +156,7 @@ impl GrpcGateway {
         }
         let bytes = pending.iter().map(|send| send.bytes).sum();
         let _in_flight = InFlightBytesGuard::count(&session.in_flight_bytes, bytes);
-        group_commit::write(broker).await;
+        self.group_commit.write().await;
         let mut delay = Duration::ZERO;
         for mut send in pending {
             delay = delay.max(send.quota_delay);
@@ -286,7 +286,7 @@ impl GrpcGateway {
             Some(target) => target,
             None => run_blocking(broker, move |broker| end_from_disk(broker, &ending)).await?,
         };
-        group_commit::write(broker).await;
+        self.group_commit.write().await;
         target.wait(broker, 0, received).await?;
         Ok(EndTransactionResponse::default())
     }

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::client::{ClientChannelInfo, ConnectionRegistrationItem, GrpcClientSession};
-use broker_core::pop::queue::{PopAutoRenewConsumerId, PopBatchId};
+use broker_core::pop::AutoRenewedPopBatch;
+use broker_core::pop::queue::PopAutoRenewConsumerId;
 use broker_core::pop::record::PopLeaseRecordEncoder;
-use broker_core::pop::{AutoRenewedPopBatch, PopTopicKindAndQueueId};
 use broker_core::quota::ConnectionQuotaPermits;
 use broker_core::state::MetadataAckLevel;
 use bytes::Bytes;
@@ -35,7 +35,7 @@ use crate::authorization::{
 };
 use crate::forward::{MasterConnectionsByBrokerName, PerClientMasterForwarder};
 use crate::pop::consume_request::ConsumeAuthorizationRequest;
-use crate::pop::leases;
+use crate::pop::{PopResult, ValidatedPopRequest, leases};
 use crate::processor::client_manage;
 use crate::request_error::RequestError;
 
@@ -47,6 +47,11 @@ const RENEW_BEFORE_MS: i64 = 30_000;
 const RENEWED_FOR_MS: i64 = 3 * 3_600_000;
 /// The messages of a client that has gone are free after this time.
 const DISCONNECTED_LEASE_MS: i64 = 1_000;
+/// Least time from a pop of a push consumer until the log names it as the holder, and half of the
+/// longest. The response must have left by then: if the broker fails before, the next master would
+/// renew the leases for hours, for a client that never got the messages. Most messages are
+/// acknowledged sooner anyway.
+const HOLDER_RECORD_DELAY: Duration = Duration::from_millis(50);
 /// Interval of [`GrpcSession::tick`].
 pub(super) const TICK: Duration = Duration::from_secs(5);
 /// A session without a call for so many ticks ends, as an idle remoting connection does.
@@ -488,31 +493,38 @@ impl GrpcSession {
         Ok(())
     }
 
-    /// Notes that a push consumer got messages. [`Self::record_holder`] must follow.
-    pub(super) fn track_leases(
-        &self,
-        group: &str,
-        topic: &str,
-        queue: PopTopicKindAndQueueId,
-        batch: PopBatchId,
-    ) {
-        self.batches_awaiting_first_renewal
-            .lock()
-            .push_back(AutoRenewedPopBatch {
-                group: group.into(),
-                topic: topic.into(),
-                queue,
-                batch,
-                invisible_until_ms: batch.pop_time.saturating_add(LEASE_MS),
-            });
+    /// Notes that a push consumer got messages, and calls [`Self::record_holder`] for them after
+    /// [`HOLDER_RECORD_DELAY`]. One task does that for as long as there are new batches.
+    pub(super) fn track_leases(self: &Arc<Self>, job: &ValidatedPopRequest, popped: &PopResult) {
+        let mut unrecorded = self.batches_awaiting_first_renewal.lock();
+        let has_task = !unrecorded.is_empty();
+        unrecorded.extend(popped.batches.iter().map(|part| AutoRenewedPopBatch {
+            group: job.group.clone(),
+            topic: part.leased_topic(job).into(),
+            queue: part.queue,
+            batch: part.batch,
+            invisible_until_ms: part.batch.pop_time.saturating_add(LEASE_MS),
+        }));
+        if has_task {
+            return;
+        }
+        let (session, mut count) = (Arc::clone(self), unrecorded.len());
+        drop(unrecorded);
+        runtime::task::spawn(async move {
+            while count > 0 {
+                tokio::time::sleep(HOLDER_RECORD_DELAY).await;
+                count = session.record_holder(count);
+            }
+        });
     }
 
     /// Stores that the client holds the oldest `count` of its new batches, unless they are
-    /// acknowledged. From now on their leases are renewed, also by another master.
-    pub(super) fn record_holder(&self, count: usize) {
+    /// acknowledged. From now on their leases are renewed, also by another master. Returns how many
+    /// batches are left to record.
+    pub(super) fn record_holder(&self, count: usize) -> usize {
         let broker = &*self.broker;
         if !self.is_open() {
-            return;
+            return 0;
         }
         let mut writer = PopLeaseRecordEncoder::default();
         let mut unrecorded = self.batches_awaiting_first_renewal.lock();
@@ -531,8 +543,10 @@ impl GrpcSession {
                 self.auto_renewed_batches.lock().push(held);
             }
         }
+        let left = unrecorded.len();
         drop(unrecorded);
         self.store(&mut writer);
+        left
     }
 
     /// Renews the leases of messages that the client still handles. If it has gone, they end soon.

@@ -699,7 +699,7 @@ impl<'a> PopResultBuilder<'a> {
         let outcome = {
             let mut request = self.request(topic.name(), id, from);
             request.max_bytes = self.max_bytes.saturating_sub(start);
-            self.broker.store.get_message(&request, &mut records)
+            (self.broker.store).get_message_in(Some(queue), &request, &mut records)
         };
         self.records = records;
         match outcome {

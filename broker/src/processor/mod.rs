@@ -282,7 +282,7 @@ impl RemotingService for RequestDispatcher {
         local: &mut RemotingConnectionState,
         out: &mut BytesMut,
     ) {
-        send_message::finish(&self.broker_context.state, connection, local, out);
+        send_message::finish(&self.broker_context, connection, local, out);
         local.config = None;
         local.topics = None;
         local.put_buffers.release_large();

@@ -809,10 +809,7 @@ mod tests {
             let settings = crate::BrokerSettings::new(config).unwrap();
             let running = crate::Broker::start(settings).await.unwrap();
             let dispatcher = Arc::new(RequestDispatcher {
-                broker_context: Arc::new(BrokerContext {
-                    state: Arc::clone(&running.state),
-                    dledger: std::sync::OnceLock::new(),
-                }),
+                broker_context: BrokerContext::new(&running.state),
                 authorizer: Authorizer::of(&running.state),
                 is_vip_channel: false,
             });

@@ -1,8 +1,8 @@
 //! SEND_MESSAGE (10), SEND_MESSAGE_V2 (310), SEND_BATCH_MESSAGE (320): translates requests for
 //! [`put`](crate::send::put) and its results into responses.
 //!
-//! A message is appended to the log's memory while its request is read. [`finish`] then writes the
-//! messages of all requests of one socket read together, and sends the responses.
+//! A message is appended to the log's memory while its request is read. [`finish`] then passes the
+//! responses of all requests of one socket read to [`crate::append::group_commit`].
 
 use std::sync::Arc;
 
@@ -18,9 +18,9 @@ use remoting::server::RemotingRequestView;
 
 use super::handler::RequestError;
 use super::{RemotingConnectionState, pop};
-use crate::append::group_commit::{self, SendAckWriter};
 use crate::append::static_topics::translate_send;
 use crate::authorization::Principal;
+use crate::context::BrokerContext;
 use crate::send::put::{
     AppendedMessage, MessageAppender, ProducerSendRequest, ResolvedTopic,
     TransactionOrRecallHandle, wait_for_new_topic,
@@ -150,11 +150,9 @@ fn queue_ack(
     }
 }
 
-/// Writes all messages of one socket read together, then sends the responses that need not wait any
-/// longer. On a worker thread of the broker's own runtime, both happen at the end of its
-/// [turn](turn), for all connections that it served.
+/// Passes the responses of one socket read to the group commit.
 pub(super) fn finish(
-    broker: &Arc<BrokerState>,
+    context: &BrokerContext,
     connection: &Arc<Connection>,
     local: &mut RemotingConnectionState,
     out: &mut BytesMut,
@@ -163,6 +161,7 @@ pub(super) fn finish(
         return;
     }
     if std::mem::take(&mut local.has_deferred_responses) {
+        let broker = &context.state;
         for (PendingSendAck { level, ack }, topic) in local.acks_awaiting_topic_route.drain(..) {
             respond_when_registered(broker, connection, level, ack, topic);
         }
@@ -173,14 +172,7 @@ pub(super) fn finish(
             out,
         );
     }
-    let pending = &mut local.pending_acks;
-    if group_commit::enqueue(broker, connection, pending) {
-        return;
-    }
-    broker.store.drive();
-    let mut round = SendAckWriter::new(broker);
-    round.write_acks(connection, pending.drain(..), out, &mut String::new());
-    round.end();
+    (context.group_commit).enqueue(connection, &mut local.pending_acks);
 }
 
 /// Sends the response of a message whose topic was just created. Other requests of the connection

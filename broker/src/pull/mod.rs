@@ -11,7 +11,7 @@ pub(crate) mod quotas;
 pub(crate) mod subscription;
 pub(crate) mod tag_search;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,6 +58,8 @@ enum PullAttemptOutcome {
 thread_local! {
     /// The header of the last response that this thread wrote.
     static HEADER: RefCell<PullResponseHeaderBuffer> = RefCell::default();
+    /// Reused for the responses to pulls that have waited.
+    static RESPONSE: Cell<BytesMut> = Cell::default();
 }
 
 #[derive(Default)]
@@ -202,7 +204,7 @@ pub(crate) fn resume_on_blocking_pool(broker: &Arc<BrokerState>, woken: Vec<Susp
 
 /// Retries waiting pulls, because a message arrived or their waiting time is over.
 pub(crate) fn resume(broker: &Arc<BrokerState>, woken: Vec<SuspendedPull>) {
-    let mut out = BytesMut::new();
+    let mut out = RESPONSE.take();
     for suspended in woken {
         out.clear();
         match run(
@@ -217,6 +219,9 @@ pub(crate) fn resume(broker: &Arc<BrokerState>, woken: Vec<SuspendedPull>) {
             }
             PullAttemptOutcome::Cold(job) => read_cold(broker, &suspended.connection, job),
         }
+    }
+    if out.capacity() <= SMALL_BYTES {
+        RESPONSE.set(out);
     }
 }
 
@@ -425,20 +430,21 @@ fn run(
         return PullAttemptOutcome::Answered;
     }
     let draft = PullResponseFrameWriter::begin(out, &job);
-    let result = match broker
-        .store
-        .get_message(&store_request(broker, &job), draft.out)
-    {
-        NonBlockingGetOutcome::Cold => {
-            draft.discard();
-            return PullAttemptOutcome::Cold(job);
-        }
-        NonBlockingGetOutcome::Done(result) if outlived_log(&job, &result) => {
-            draft.discard();
-            return PullAttemptOutcome::Cold(job);
-        }
-        NonBlockingGetOutcome::Done(result) => result,
-    };
+    let result =
+        match broker
+            .store
+            .get_message_in(Some(&job.queue), &store_request(broker, &job), draft.out)
+        {
+            NonBlockingGetOutcome::Cold => {
+                draft.discard();
+                return PullAttemptOutcome::Cold(job);
+            }
+            NonBlockingGetOutcome::Done(result) if outlived_log(&job, &result) => {
+                draft.discard();
+                return PullAttemptOutcome::Cold(job);
+            }
+            NonBlockingGetOutcome::Done(result) => result,
+        };
     if may_wait
         && job.suspend_timeout.is_some()
         && verdict(broker, &job, &result).code == response_code::PULL_NOT_FOUND

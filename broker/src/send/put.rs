@@ -3,7 +3,7 @@
 //! frames; its results are data.
 //!
 //! A message is only appended to the log's memory here. The caller writes it together with the
-//! others of the same turn ([`crate::append::group_commit`]).
+//! others of the same batch ([`crate::append::group_commit`]).
 
 use std::ops::Range;
 use std::sync::Arc;

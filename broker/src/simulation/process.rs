@@ -237,10 +237,7 @@ impl SimulatedBroker {
         broker::start_background_services(&state, &services, &ha).unwrap();
         state.node.enter(BrokerLifecyclePhase::Running);
         let connection = SimulatedConnection::open(RequestDispatcher {
-            broker_context: Arc::new(BrokerContext {
-                state: Arc::clone(&state),
-                dledger: OnceLock::new(),
-            }),
+            broker_context: BrokerContext::new(&state),
             authorizer: None,
             is_vip_channel: false,
         });

@@ -3,9 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use broker::{Broker, BrokerConfig, BrokerSettings};
-use harness::{TIMEOUT, eventually, free_port, name_server, name_server_config, small_config};
+use harness::{
+    TIMEOUT, apply, eventually, free_port, name_server, name_server_config, simulated_test,
+    small_config,
+};
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::body::{ConsumerData, HeartbeatData, ProducerData, SubscriptionData, TopicRouteData};
 use protocol::message::{self, BatchMessage, MessageId, MessageRecordView};
@@ -231,6 +235,45 @@ async fn a_topic_that_a_send_creates_appears_on_every_master_at_once() {
     first.shutdown().await;
     second.shutdown().await;
     names.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn waiting_pulls_end_as_usual_after_many_others_were_answered() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(config(directory.path(), "b", None)).await;
+    let (client, gone) = (TestClient::of(&broker), TestClient::of(&broker));
+    let waiting = |count| {
+        let polls = &broker.state.suspended_polls;
+        eventually("the pulls wait", async move || polls.len() == count)
+    };
+    let wait = |from: &TestClient, queue, offset, suspend_ms| {
+        let (client, address) = (from.client.clone(), from.address.clone());
+        let request = pull("T", queue, offset, "*", suspend_ms);
+        let limit = Duration::from_mins(2);
+        runtime::task::spawn(async move { client.invoke(&address, request, limit).await })
+    };
+    client.send("T", "", b"first").await;
+    let [woken, expired, closed] =
+        [(&client, 1), (&client, 2), (&gone, 3)].map(|(from, queue)| wait(from, queue, 0, 100_000));
+    // More than the table tolerates before it rebuilds its indexes.
+    for offset in 1..=12 {
+        let answered = Vec::from_iter((0..100).map(|_| wait(&client, 0, offset, 90_000)));
+        waiting(103).await;
+        client.send("T", "", b"next").await;
+        for pull in answered {
+            assert_eq!(bodies(&pull.await.unwrap().unwrap()), ["next"]);
+        }
+    }
+    gone.client.disconnect(&gone.address);
+    assert!(closed.await.unwrap().is_err());
+    waiting(2).await;
+    client
+        .call(harness::send_request("T", 1, 4, "", b"late"))
+        .await;
+    assert_eq!(bodies(&woken.await.unwrap().unwrap()), ["late"]);
+    let expired = expired.await.unwrap().unwrap();
+    assert_eq!(expired.code, response_code::PULL_NOT_FOUND);
+    broker.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -560,24 +603,8 @@ async fn a_delayed_message_arrives_when_it_is_due() {
     broker.shutdown().await;
 }
 
-/// Runs a test with the broker's own kind of runtime, in which the sends of all connections share a
-/// write ([`broker::group_commit`]).
-fn in_turns(test: impl Future<Output = ()>) {
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    broker::append::group_commit::install(&mut runtime)
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .unwrap()
-        .block_on(test);
-}
-
-#[test]
-fn under_sync_flush_an_answer_means_flushed() {
-    in_turns(flushed_when_answered());
-}
-
-async fn flushed_when_answered() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn under_sync_flush_an_answer_means_flushed() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start(BrokerConfig {
         flush_disk_type: config::broker::FlushDiskType::SyncFlush,
@@ -600,15 +627,6 @@ async fn flushed_when_answered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_sends_at_once_are_each_answered_and_each_stored_once() {
-    many_sends_at_once().await;
-}
-
-#[test]
-fn many_sends_that_share_their_writes_are_each_answered_and_each_stored_once() {
-    in_turns(many_sends_at_once());
-}
-
-async fn many_sends_at_once() {
     const CONNECTIONS: usize = 8;
     const EACH: usize = 200;
     let directory = tempfile::tempdir().unwrap();

@@ -1042,7 +1042,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         if self.drain_deadline.is_none() && (!armed || stopping) && cancelled.poll(cx).is_ready() {
             return Poll::Ready(ConnectionTaskWakeEvent::Shutdown);
         }
-        if !armed {
+        // Without budget the timer has kept no waker; tokio polls this task again.
+        if !armed && tokio::task::coop::has_budget_remaining() {
             self.registered_waker = Some(cx.waker().clone());
         }
         // This comes last, so that the task asks to be woken only if there is nothing left to do.

@@ -52,7 +52,7 @@ pub async fn serve<S: RemotingService>(
                         opened.get_or_init(|| Arc::downgrade(&connection));
                         serve_tcp(stream, &connection, &limits, &shared, &*service).await;
                     };
-                    if !tasks.spawn(is_identified, task) {
+                    if !tasks.spawn(is_identified, config.event_loop.run(task)) {
                         tracing::warn!(peer = %canonical(peer), limit = config.max_connections, "too many connections, closed");
                     }
                 }

@@ -6,6 +6,8 @@
 
 pub mod blocking;
 #[cfg(feature = "tokio")]
+pub mod event_loop;
+#[cfg(feature = "tokio")]
 pub mod net;
 #[cfg(feature = "simulation")]
 pub mod simulation;

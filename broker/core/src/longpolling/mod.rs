@@ -10,17 +10,18 @@
 
 mod pops;
 
-use std::collections::{BTreeMap, HashMap};
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
 use std::time::Duration;
 
+use foldhash::HashMap;
 use memory::LongPollMemoryReservation;
 use protocol::SerializeType;
 use protocol::command::OwnedRequestCorrelationFields;
 use remoting::Connection;
 use runtime::sync::Mutex;
-use smallvec::SmallVec;
 use store::{ConsumeQueue, DispatchedMessage, GetMessageRequest, MessageStore};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -33,6 +34,9 @@ use crate::quota::{LongPollQuotaPermits, QuotaExceeded, QuotaLimiter, UserAndTop
 /// A waiting pop in [`PullRequestHoldService::suspended_count`]; pulls count one. So the thread
 /// that has new messages reads only one number to see that nobody waits.
 const POP_COUNT_UNIT: usize = 1 << 32;
+
+/// The indexes of the waiting pulls may have this many stale entries, and one more for each pull.
+const MAX_STALE_ENTRIES: usize = 1024;
 
 /// Identifies a queue by its address. The address is valid while a pull has a reference to the
 /// queue.
@@ -120,15 +124,26 @@ pub struct SuspendedPull {
     id: u64,
 }
 
+/// A pull that is taken leaves stale entries in the indexes, so that a delivery touches only its
+/// queue. [`SuspendedPullTable::compact`] removes them.
 #[derive(Default)]
 struct SuspendedPullTable {
     next_id: u64,
-    /// Looked up for each new message. Clients do not choose the keys, so a fast hash is safe.
-    pulls_by_queue:
-        HashMap<ConsumeQueuePointerKey, Vec<SuspendedPull>, foldhash::fast::RandomState>,
-    deadlines: BTreeMap<(Instant, u64), ConsumeQueuePointerKey>,
-    pulls_by_connection_id: HashMap<u64, SmallVec<[(u64, ConsumeQueuePointerKey); 4]>>,
+    /// Sorted by id. A list stays when it becomes empty, because its consumers pull again at once.
+    /// Clients do not choose the keys, so a fast hash is safe.
+    pulls_by_queue: HashMap<ConsumeQueuePointerKey, VecDeque<SuspendedPull>>,
+    indexes: SuspendedPullIndexes,
 }
+
+#[derive(Default)]
+struct SuspendedPullIndexes {
+    deadlines: BinaryHeap<Reverse<(Instant, SuspendedPullKey)>>,
+    pulls_by_connection_id: HashMap<u64, Vec<SuspendedPullKey>>,
+    insert_count: usize,
+}
+
+/// The id of a pull, and its queue.
+type SuspendedPullKey = (u64, ConsumeQueuePointerKey);
 
 /// All waiting pulls.
 #[derive(Default)]
@@ -171,29 +186,18 @@ impl PullRequestHoldService {
             self.suspended_count.fetch_sub(1, Ordering::Relaxed);
             return Some(request);
         }
+        if table.indexes.insert_count > 2 * self.len() + MAX_STALE_ENTRIES {
+            table.compact();
+        }
+        let first = table.next_deadline().is_none_or(|next| deadline < next);
         let id = table.next_id;
         table.next_id += 1;
-        let queue = key(&request.queue);
-        let first = table
-            .deadlines
-            .first_key_value()
-            .is_none_or(|((at, _), _)| deadline < *at);
-        table.deadlines.insert((deadline, id), queue);
-        table
-            .pulls_by_connection_id
-            .entry(connection.id())
-            .or_default()
-            .push((id, queue));
-        table
-            .pulls_by_queue
-            .entry(queue)
-            .or_default()
-            .push(SuspendedPull {
-                connection: Arc::clone(connection),
-                request,
-                deadline,
-                id,
-            });
+        table.insert(SuspendedPull {
+            connection: Arc::clone(connection),
+            request,
+            deadline,
+            id,
+        });
         drop(table);
         if first {
             self.earlier_deadline_added.notify_one();
@@ -224,24 +228,19 @@ impl PullRequestHoldService {
             let Some(waiting) = table.pulls_by_queue.get_mut(&queue) else {
                 continue;
             };
-            let before = woken.len();
-            let mut at = 0;
-            while at < waiting.len() {
-                let job = &mut waiting[at].request;
+            for _ in 0..waiting.len() {
+                let Some(mut pull) = waiting.pop_front() else {
+                    break;
+                };
+                let job = &mut pull.request;
                 if job.queue_offset <= arrival.queue_offset
                     && store.matches_arrival(arrival, &job.filter.as_filter())
                 {
-                    woken.push(waiting.swap_remove(at));
+                    woken.push(pull);
                 } else {
                     job.queue_offset += i64::from(job.queue_offset == arrival.queue_offset);
-                    at += 1;
+                    waiting.push_back(pull);
                 }
-            }
-            if waiting.is_empty() {
-                table.pulls_by_queue.remove(&queue);
-            }
-            for suspended in &woken[before..] {
-                table.forget(suspended);
             }
         }
         self.suspended_count
@@ -253,10 +252,7 @@ impl PullRequestHoldService {
     /// deleted.
     pub fn wake_queue(&self, queue: &Arc<ConsumeQueue>) -> Vec<SuspendedPull> {
         let mut table = self.table.lock();
-        let woken = table.pulls_by_queue.remove(&key(queue)).unwrap_or_default();
-        for suspended in &woken {
-            table.forget(suspended);
-        }
+        let woken = Vec::from(table.pulls_by_queue.remove(&key(queue)).unwrap_or_default());
         self.suspended_count
             .fetch_sub(woken.len(), Ordering::Relaxed);
         woken
@@ -270,8 +266,7 @@ impl PullRequestHoldService {
             .drain()
             .flat_map(|(_, suspended)| suspended)
             .collect();
-        table.deadlines.clear();
-        table.pulls_by_connection_id.clear();
+        table.compact();
         self.suspended_count
             .fetch_sub(woken.len(), Ordering::Relaxed);
         woken
@@ -281,15 +276,12 @@ impl PullRequestHoldService {
     pub fn expired(&self, now: Instant) -> Vec<SuspendedPull> {
         let mut expired = Vec::new();
         let mut table = self.table.lock();
-        while let Some((&(at, id), &queue)) = table.deadlines.first_key_value() {
-            if at > now {
-                break;
-            }
-            table.deadlines.remove(&(at, id));
-            if let Some(suspended) = table.take(queue, id) {
-                table.forget(&suspended);
-                expired.push(suspended);
-            }
+        // Stale entries go, too, so that nobody waits for their deadlines.
+        while let Some(&Reverse((deadline, pull))) = table.indexes.deadlines.peek()
+            && (deadline <= now || table.position(pull).is_none())
+        {
+            table.indexes.deadlines.pop();
+            expired.extend(table.take(pull));
         }
         self.suspended_count
             .fetch_sub(expired.len(), Ordering::Relaxed);
@@ -302,28 +294,19 @@ impl PullRequestHoldService {
             return;
         }
         let mut table = self.table.lock();
-        let suspended = table
-            .pulls_by_connection_id
+        let suspended = (table.indexes.pulls_by_connection_id)
             .remove(&connection)
             .unwrap_or_default();
-        let mut dropped = 0;
-        for (id, queue) in suspended {
-            if let Some(suspended) = table.take(queue, id) {
-                table.deadlines.remove(&(suspended.deadline, id));
-                dropped += 1;
-            }
-        }
+        let dropped = suspended
+            .into_iter()
+            .filter_map(|pull| table.take(pull))
+            .count();
         self.suspended_count.fetch_sub(dropped, Ordering::Relaxed);
     }
 
     /// Waits until the next deadline, or less.
     pub async fn next_deadline(&self) {
-        let first = self
-            .table
-            .lock()
-            .deadlines
-            .first_key_value()
-            .map(|((at, _), _)| *at);
+        let first = self.table.lock().next_deadline();
         match first {
             None => self.earlier_deadline_added.notified().await,
             Some(at) => {
@@ -337,25 +320,51 @@ impl PullRequestHoldService {
 }
 
 impl SuspendedPullTable {
-    fn take(&mut self, queue: ConsumeQueuePointerKey, id: u64) -> Option<SuspendedPull> {
-        let waiting = self.pulls_by_queue.get_mut(&queue)?;
-        let at = waiting.iter().position(|h| h.id == id)?;
-        let suspended = waiting.swap_remove(at);
-        if waiting.is_empty() {
-            self.pulls_by_queue.remove(&queue);
-        }
-        Some(suspended)
+    fn insert(&mut self, pull: SuspendedPull) {
+        let queue = key(&pull.request.queue);
+        self.indexes.insert(&pull, queue);
+        self.pulls_by_queue
+            .entry(queue)
+            .or_default()
+            .push_back(pull);
     }
 
-    /// Removes a pull from the other indexes.
-    fn forget(&mut self, suspended: &SuspendedPull) {
-        self.deadlines.remove(&(suspended.deadline, suspended.id));
-        let connection = suspended.connection.id();
-        if let Some(ids) = self.pulls_by_connection_id.get_mut(&connection) {
-            ids.retain(|(id, _)| *id != suspended.id);
-            if ids.is_empty() {
-                self.pulls_by_connection_id.remove(&connection);
+    /// It may be that of a pull that was taken.
+    fn next_deadline(&self) -> Option<Instant> {
+        self.indexes
+            .deadlines
+            .peek()
+            .map(|Reverse((deadline, _))| *deadline)
+    }
+
+    fn position(&self, (id, queue): SuspendedPullKey) -> Option<usize> {
+        let waiting = self.pulls_by_queue.get(&queue)?;
+        waiting.binary_search_by_key(&id, |pull| pull.id).ok()
+    }
+
+    fn take(&mut self, pull: SuspendedPullKey) -> Option<SuspendedPull> {
+        let at = self.position(pull)?;
+        self.pulls_by_queue.get_mut(&pull.1)?.remove(at)
+    }
+
+    /// Builds the indexes again from the pulls that wait.
+    fn compact(&mut self) {
+        self.indexes = SuspendedPullIndexes::default();
+        self.pulls_by_queue.retain(|_, waiting| !waiting.is_empty());
+        for (&queue, waiting) in &self.pulls_by_queue {
+            for pull in waiting {
+                self.indexes.insert(pull, queue);
             }
         }
+    }
+}
+
+impl SuspendedPullIndexes {
+    fn insert(&mut self, pull: &SuspendedPull, queue: ConsumeQueuePointerKey) {
+        self.deadlines
+            .push(Reverse((pull.deadline, (pull.id, queue))));
+        let of_connection = self.pulls_by_connection_id.entry(pull.connection.id());
+        of_connection.or_default().push((pull.id, queue));
+        self.insert_count += 1;
     }
 }

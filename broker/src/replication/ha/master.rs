@@ -1,4 +1,4 @@
-//! The master's side of replication: one task for each slave, all on the replication thread.
+//! The master's side of replication: one task for each slave, on the replication thread.
 //!
 //! The newest part of the log is copied from memory. Older parts are read by a thread that may
 //! block, no faster than `haCatchUpBytesPerSecond`, so that a slave that catches up leaves enough
@@ -7,9 +7,9 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Poll, ready};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use broker_core::node::role::ReplicaRole;
@@ -20,6 +20,8 @@ use memory::ConnectionTaskSet;
 use remoting::listen::canonical;
 use remoting::tls::MaybeTlsStream;
 use runtime::net::{TcpListener, TcpStream};
+use runtime::sync::Mutex;
+use smallvec::SmallVec;
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
@@ -29,7 +31,7 @@ use super::protocol::{
     encode_header, encode_ping,
 };
 use super::replicas::{InSyncReplicaPolicy, SlaveReplica};
-use super::{HaContext, TICK};
+use super::{HaContext, HaService, TICK};
 
 /// Limit of connections; a further one replaces the oldest that is not a slave yet, or is closed.
 const MAX_SLAVES: usize = 64;
@@ -183,11 +185,17 @@ async fn serve(node: &HaContext, stream: TcpStream, peer: SocketAddr) {
     // A slave begins with its report.
     let silence = milliseconds(node.broker.node.config().ha_housekeeping_interval);
     let accepted = timeout(silence, node.broker.node.tls.accept_peer_or_log(stream)).await;
-    let Ok(Ok(mut stream)) = accepted else {
+    let Ok(Ok(stream)) = accepted else {
         return;
     };
-    let mut slave = HaConnection::new(node, peer);
-    let end = slave.run(&mut stream).await;
+    let connection = Arc::new(Mutex::new(HaConnection::new(node, stream, peer)));
+    {
+        let mut all = node.ha.slave_connections.lock();
+        all.retain(|other| other.strong_count() > 0);
+        all.push(Arc::downgrade(&connection));
+    }
+    let end = run(node, &connection).await;
+    let mut slave = connection.lock();
     if let Some(replica) = slave.replica.take() {
         node.broker.replicas.remove(&replica);
         release_acks(node);
@@ -211,34 +219,105 @@ async fn serve(node: &HaContext, stream: TcpStream, peer: SocketAddr) {
     }
 }
 
-/// What a step of [`step`] did.
+/// Sends the end of the log to the slaves that wait for it, without waking their tasks. These do
+/// whatever does not succeed at once.
+pub(super) fn send_new_data(ha: &HaService) {
+    let connections: SmallVec<[_; 4]> =
+        (ha.slave_connections.lock().iter().filter_map(Weak::upgrade)).collect();
+    let mut is_done = true;
+    for connection in connections {
+        is_done &= connection
+            .try_lock()
+            .is_some_and(|mut slave| slave.try_send());
+    }
+    if !is_done {
+        ha.send_notifier.raise();
+    }
+}
+
+/// Sends the log and handles reports until the connection ends.
+async fn run(
+    node: &HaContext,
+    connection: &Mutex<HaConnection>,
+) -> Result<(), HaSlaveDisconnectReason> {
+    let mut input = [0; 1024];
+    let mut tick = interval(TICK);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut pause = pin!(sleep_until(Instant::now()));
+    loop {
+        let has_filled = {
+            let mut slave = connection.lock();
+            slave.is_waiting_for_data = false;
+            !slave.may_fill() || slave.fill_from_memory()?
+        };
+        if !has_filled && let Some(until) = fill_from_disk(node, connection).await? {
+            pause.as_mut().reset(until);
+        }
+        let (waits, is_paused, next) = {
+            let mut slave = connection.lock();
+            slave.is_waiting_for_data = slave.is_idle();
+            let is_paused = slave.disk_reads_paused_until.is_some();
+            (slave.is_waiting_for_data, is_paused, slave.next_phy_offset)
+        };
+        let moved =
+            (node.ha.send_notifier).moved_unless(|| node.broker.store.written_offset() > next);
+        let transferred =
+            std::future::poll_fn(|cx| connection.lock().poll_transfer(cx, &mut input));
+        tokio::select! {
+            transferred = transferred => match (transferred?, node.failover()) {
+                (HaSocketIoOutcome::Heard(0), _) => return Ok(()),
+                (HaSocketIoOutcome::Heard(n), Some(failover)) => {
+                    connection.lock().handle_member_reports(failover, &input[..n])?;
+                }
+                (HaSocketIoOutcome::Heard(n), None) => connection.lock().handle_reports(&input[..n])?,
+                (HaSocketIoOutcome::Sent, _) => {}
+            },
+            () = moved, if waits => {}
+            () = pause.as_mut(), if is_paused => connection.lock().disk_reads_paused_until = None,
+            _ = tick.tick() => connection.lock().tick()?,
+        }
+    }
+}
+
+/// Fills the output with old chunks. Returns until when the next such read must wait, if it must.
+async fn fill_from_disk(
+    node: &HaContext,
+    connection: &Mutex<HaConnection>,
+) -> Result<Option<Instant>, HaSlaveDisconnectReason> {
+    let (store, config) = (Arc::clone(&node.broker.store), node.broker.node.config());
+    let (from, mut out) = {
+        let mut slave = connection.lock();
+        slave.begin_output();
+        (
+            slave.next_phy_offset,
+            std::mem::take(&mut slave.send_buffer),
+        )
+    };
+    let batch = batch_size(&config);
+    let read = runtime::task::spawn_blocking(move || {
+        chunks(&store, from, batch, WRITE_FROM_DISK, &mut out).map(|next| (out, next))
+    });
+    let (out, next) = read.await??;
+    let behind = node.broker.store.written_offset().saturating_sub(next);
+    let growth = node.ha.log_growth_bytes_per_second.load(Ordering::Relaxed);
+    let rate = catch_up_rate(&config, behind, growth);
+    let paused_until = (node.ha.disk_read_limiter.lock()).take(next - from, rate, Instant::now());
+    let mut slave = connection.lock();
+    slave.disk_reads_paused_until = paused_until;
+    slave.end_output(out, next)?;
+    Ok(paused_until)
+}
+
+/// What [`HaConnection::poll_transfer`] did.
 enum HaSocketIoOutcome {
     Heard(usize),
-    Sent(usize),
+    Sent,
 }
 
-/// Reads a report, or else writes what is unsent. Reports are few, so they never keep data back.
-async fn step(
-    stream: &mut MaybeTlsStream,
-    input: &mut [u8],
-    unsent: &[u8],
-) -> io::Result<HaSocketIoOutcome> {
-    std::future::poll_fn(|cx| {
-        let mut read = ReadBuf::new(input);
-        if let Poll::Ready(done) = Pin::new(&mut *stream).poll_read(cx, &mut read) {
-            return Poll::Ready(done.map(|()| HaSocketIoOutcome::Heard(read.filled().len())));
-        }
-        if unsent.is_empty() {
-            return Poll::Pending;
-        }
-        let sent = ready!(Pin::new(&mut *stream).poll_write(cx, unsent))?;
-        Poll::Ready(Ok(HaSocketIoOutcome::Sent(sent)))
-    })
-    .await
-}
-
-struct HaConnection<'a> {
-    ha_context: &'a HaContext,
+/// Only [`HaConnection::try_send`] is called on other threads than that of replication.
+pub(super) struct HaConnection {
+    ha_context: HaContext,
+    stream: MaybeTlsStream,
     peer: SocketAddr,
     /// Set after the slave's first report.
     replica: Option<Arc<SlaveReplica>>,
@@ -252,17 +331,20 @@ struct HaConnection<'a> {
     /// Number of bytes of `send_buffer` that are sent.
     send_buffer_sent_bytes: usize,
     disk_reads_paused_until: Option<Instant>,
+    /// The task has sent everything, and waits for the log to grow.
+    is_waiting_for_data: bool,
     last_read_at: Instant,
     last_write_at: Instant,
     rate_sampled_at: Instant,
     bytes_since_rate_sample: u64,
 }
 
-impl<'a> HaConnection<'a> {
-    fn new(node: &'a HaContext, peer: SocketAddr) -> Self {
+impl HaConnection {
+    fn new(node: &HaContext, stream: MaybeTlsStream, peer: SocketAddr) -> Self {
         let now = Instant::now();
         Self {
-            ha_context: node,
+            ha_context: node.clone(),
+            stream,
             peer,
             replica: None,
             reports: SlaveOffsetReportReader::default(),
@@ -273,6 +355,7 @@ impl<'a> HaConnection<'a> {
             send_buffer: Vec::new(),
             send_buffer_sent_bytes: 0,
             disk_reads_paused_until: None,
+            is_waiting_for_data: false,
             last_read_at: now,
             last_write_at: now,
             rate_sampled_at: now,
@@ -280,52 +363,59 @@ impl<'a> HaConnection<'a> {
         }
     }
 
-    async fn run(&mut self, stream: &mut MaybeTlsStream) -> Result<(), HaSlaveDisconnectReason> {
-        let mut input = [0; 1024];
-        let mut tick = interval(TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut pause = pin!(sleep_until(Instant::now()));
-        loop {
-            if self.send_buffer_sent_bytes == self.send_buffer.len() && self.may_send() {
-                self.fill().await?;
-                // A former master may have cut its log while it was read.
-                self.check_epoch()?;
-                if let Some(until) = self.disk_reads_paused_until {
-                    pause.as_mut().reset(until);
-                }
-            }
-            let unsent = self.send_buffer_sent_bytes < self.send_buffer.len();
-            let waits = !unsent && self.disk_reads_paused_until.is_none() && self.replica.is_some();
-            let (store, next) = (&self.ha_context.broker.store, self.next_phy_offset);
-            let moved = self
-                .ha_context
-                .ha
-                .growth_notifier
-                .moved_unless(|| store.written_offset() > next);
-            tokio::select! {
-                done = step(stream, &mut input, &self.send_buffer[self.send_buffer_sent_bytes..]) => match done {
-                    Ok(HaSocketIoOutcome::Heard(0)) => return Ok(()),
-                    Ok(HaSocketIoOutcome::Heard(n)) => match self.ha_context.failover() {
-                        Some(failover) => self.handle_member_reports(failover, &input[..n])?,
-                        None => self.handle_reports(&input[..n])?,
-                    },
-                    Ok(HaSocketIoOutcome::Sent(n)) => {
-                        self.send_buffer_sent_bytes += n;
-                        self.last_write_at = Instant::now();
-                    }
-                    Err(error) => return Err(error.into()),
-                },
-                () = moved, if waits => {}
-                () = pause.as_mut(), if self.disk_reads_paused_until.is_some() => self.disk_reads_paused_until = None,
-                _ = tick.tick() => self.tick()?,
-            }
+    /// Reads a report, or else writes what is unsent. Reports are few, so they never keep data back.
+    fn poll_transfer(
+        &mut self,
+        cx: &mut Context<'_>,
+        input: &mut [u8],
+    ) -> Poll<io::Result<HaSocketIoOutcome>> {
+        let mut read = ReadBuf::new(input);
+        if let Poll::Ready(done) = Pin::new(&mut self.stream).poll_read(cx, &mut read) {
+            return Poll::Ready(done.map(|()| HaSocketIoOutcome::Heard(read.filled().len())));
         }
+        if self.send_buffer_sent_bytes == self.send_buffer.len() {
+            return Poll::Pending;
+        }
+        self.poll_send(cx).map_ok(|()| HaSocketIoOutcome::Sent)
     }
 
-    fn may_send(&self) -> bool {
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let unsent = &self.send_buffer[self.send_buffer_sent_bytes..];
+        self.send_buffer_sent_bytes += ready!(Pin::new(&mut self.stream).poll_write(cx, unsent))?;
+        self.last_write_at = Instant::now();
+        Poll::Ready(Ok(()))
+    }
+
+    /// Sends new data if the task waits for it. Returns false if the task has to be woken. It then
+    /// registers its own waker, and meets any error itself.
+    fn try_send(&mut self) -> bool {
+        if !self.is_waiting_for_data {
+            return true;
+        }
+        if self.may_fill() {
+            let cx = &mut Context::from_waker(Waker::noop());
+            let is_sent = self.fill_from_memory().is_ok_and(|has_filled| has_filled)
+                && matches!(self.poll_send(cx), Poll::Ready(Ok(())))
+                && matches!(
+                    Pin::new(&mut self.stream).poll_flush(cx),
+                    Poll::Ready(Ok(()))
+                );
+            if !is_sent {
+                return false;
+            }
+        }
+        self.is_idle() && !self.may_fill()
+    }
+
+    /// Whether the stream has begun, and only the end of the log keeps it from going on.
+    fn is_idle(&self) -> bool {
         self.replica.is_some()
+            && self.send_buffer_sent_bytes == self.send_buffer.len()
             && self.disk_reads_paused_until.is_none()
-            && self.ha_context.broker.store.written_offset() > self.next_phy_offset
+    }
+
+    fn may_fill(&self) -> bool {
+        self.is_idle() && self.ha_context.broker.store.written_offset() > self.next_phy_offset
     }
 
     /// Handles reports of the slave. The first one says where the stream begins; each says how much
@@ -363,7 +453,7 @@ impl<'a> HaConnection<'a> {
             replica.acked_offset.store(acked, Ordering::Release);
         }
         replica.acked_at_ms.store(now_ms, Ordering::Relaxed);
-        release_acks(self.ha_context);
+        release_acks(&self.ha_context);
         Ok(())
     }
 
@@ -519,66 +609,39 @@ impl<'a> HaConnection<'a> {
         })
     }
 
-    /// Fills the output with chunks, from memory or else from disk.
-    async fn fill(&mut self) -> Result<(), HaSlaveDisconnectReason> {
+    /// Fills the output with chunks. Returns false if they are not in memory.
+    fn fill_from_memory(&mut self) -> Result<bool, HaSlaveDisconnectReason> {
+        if self.next_phy_offset < self.ha_context.broker.store.oldest_in_memory() {
+            return Ok(false);
+        }
+        self.begin_output();
+        let (broker, mut out) = (
+            &self.ha_context.broker,
+            std::mem::take(&mut self.send_buffer),
+        );
+        let (from, batch) = (self.next_phy_offset, batch_size(&broker.node.config()));
+        let next = chunks(&broker.store, from, batch, WRITE_FROM_MEMORY, &mut out)?;
+        self.end_output(out, next).map(|()| true)
+    }
+
+    fn begin_output(&mut self) {
         self.send_buffer.clear();
         self.send_buffer_sent_bytes = 0;
         self.heartbeat_if_due();
-        let config = self.ha_context.broker.node.config();
-        let batch = usize::try_from(config.ha_transfer_batch_size).unwrap_or(1024);
-        if self.next_phy_offset < self.ha_context.broker.store.oldest_in_memory() {
-            let (store, next) = (
-                Arc::clone(&self.ha_context.broker.store),
-                self.next_phy_offset,
-            );
-            let mut out = std::mem::take(&mut self.send_buffer);
-            let read = runtime::task::spawn_blocking(move || {
-                let end = chunks(&store, next, batch, WRITE_FROM_DISK, &mut out);
-                (out, end)
-            });
-            let (out, next) = read.await?;
-            self.send_buffer = out;
-            let next = next?;
-            let behind = self
-                .ha_context
-                .broker
-                .store
-                .written_offset()
-                .saturating_sub(next);
-            let mine = self
-                .ha_context
-                .ha
-                .log_growth_bytes_per_second
-                .load(Ordering::Relaxed);
-            let rate = catch_up_rate(&config, behind, mine);
-            self.disk_reads_paused_until = self.ha_context.ha.disk_read_limiter.lock().take(
-                next - self.next_phy_offset,
-                rate,
-                Instant::now(),
-            );
-            self.advance(next);
-        } else {
-            let store = &self.ha_context.broker.store;
-            let next = chunks(
-                store,
-                self.next_phy_offset,
-                batch,
-                WRITE_FROM_MEMORY,
-                &mut self.send_buffer,
-            )?;
-            self.advance(next);
-        }
-        Ok(())
     }
 
-    fn advance(&mut self, next: u64) {
+    /// Makes `out`, which has the log up to `next`, the output.
+    fn end_output(&mut self, out: Vec<u8>, next: u64) -> Result<(), HaSlaveDisconnectReason> {
+        // A former master may have cut its log while it was read.
+        self.check_epoch()?;
         if let Some(replica) = &self.replica {
             replica
                 .transferred_bytes
                 .fetch_add(next - self.next_phy_offset, Ordering::Relaxed);
             replica.sent_offset.store(next, Ordering::Relaxed);
         }
-        self.next_phy_offset = next;
+        (self.send_buffer, self.next_phy_offset) = (out, next);
+        Ok(())
     }
 
     /// Sends a heartbeat if one is due. This comes before data, as in upstream.
@@ -624,9 +687,7 @@ impl<'a> HaConnection<'a> {
             return Err(HaSlaveDisconnectReason::IdleTimeout(limit));
         }
         if self.replica.is_some() && self.send_buffer_sent_bytes == self.send_buffer.len() {
-            self.send_buffer.clear();
-            self.send_buffer_sent_bytes = 0;
-            self.heartbeat_if_due();
+            self.begin_output();
         }
         let since = self.rate_sampled_at.elapsed();
         if let Some(replica) = &self.replica
@@ -642,6 +703,10 @@ impl<'a> HaConnection<'a> {
         }
         Ok(())
     }
+}
+
+fn batch_size(config: &BrokerConfig) -> usize {
+    usize::try_from(config.ha_transfer_batch_size).unwrap_or(1024)
 }
 
 fn milliseconds(value: i32) -> Duration {

@@ -13,8 +13,8 @@
 //! * `failover`, `elected`, `member_status`: controller mode, in which the roles change.
 //!
 //! All of it runs on one thread with its own runtime, so that slow disks and busy connections never
-//! delay it. The thread is woken when the log grows, but only if it waits for that, and not for
-//! each message.
+//! delay it. The exception is new data for a slave that has all the rest: the event loop that has
+//! written it also sends it, which saves waking this thread.
 
 mod catch_up;
 mod divergence;
@@ -35,8 +35,8 @@ mod slave;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ::protocol::body::{HAClientRuntimeInfo, HAConnectionRuntimeInfo, HARuntimeInfo};
@@ -48,6 +48,7 @@ use broker_core::replication::replicas;
 use broker_core::replication::replicas::InSyncReplicaPolicy;
 use config::broker::BrokerConfig;
 use remoting::{HostResolver, RemotingClient};
+use runtime::event_loop::EventLoop;
 use runtime::sync::Mutex;
 use store::MessageStore;
 use tokio::sync::Notify;
@@ -67,6 +68,9 @@ const TICK: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub struct HaService {
     growth_notifier: CommitLogGrowthNotifier,
+    /// The same for the tasks of `slave_connections`.
+    send_notifier: CommitLogGrowthNotifier,
+    slave_connections: Mutex<Vec<Weak<Mutex<master::HaConnection>>>>,
     /// Limit of reads from disk for slaves that are far behind.
     disk_read_limiter: Mutex<master::HaDiskReadLimiter>,
     /// Growth of the log in the last second, in bytes.
@@ -93,11 +97,15 @@ impl Drop for CommitLogGrowthWaiterGuard<'_> {
 }
 
 impl CommitLogGrowthNotifier {
-    fn raise(&self) {
+    fn is_awaited(&self) -> bool {
         // Pairs with the fence below: either the waiting task sees the new watermark, or this
         // thread sees the waiting task.
         fence(Ordering::SeqCst);
-        if self.waiting_task_count.load(Ordering::Relaxed) > 0 {
+        self.waiting_task_count.load(Ordering::Relaxed) > 0
+    }
+
+    fn raise(&self) {
+        if self.is_awaited() {
             self.grown.notify_waiters();
         }
     }
@@ -124,8 +132,14 @@ impl HaService {
     }
 
     /// Called when a watermark of the store has moved.
-    pub(crate) fn log_moved(&self) {
+    pub(crate) fn log_moved(self: Arc<Self>, event_loop: &EventLoop) {
         self.growth_notifier.raise();
+        if !EventLoop::is_current() {
+            self.send_notifier.raise();
+        } else if self.send_notifier.is_awaited() {
+            // The caller holds locks of the store.
+            event_loop.spawn(async move { master::send_new_data(&self) });
+        }
     }
 
     /// Ends the thread and waits for it. After that, no more data of a master reaches the store.

@@ -2,12 +2,13 @@
 //! read older ones from disk is limited.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 
 use crate::commit_log::record;
-use crate::consume_queue::{CqUnit, UNIT};
+use crate::consume_queue::{ConsumeQueue, CqUnit, UNIT};
 use crate::put::DispatchedMessage;
 use crate::store::cold_read::ColdReadBuffer;
 use crate::store::dynamic_config::DynamicStoreConfig;
@@ -153,7 +154,19 @@ impl MessageStore {
         request: &GetMessageRequest<'_>,
         out: &mut BytesMut,
     ) -> NonBlockingGetOutcome {
-        let outcome = UNITS.with_borrow_mut(|units| self.get(request, out, None, units));
+        self.get_message_in(None, request, out)
+    }
+
+    /// The same without a look-up, if the caller has the `queue` that the request names. One that
+    /// was deleted meanwhile is ignored.
+    pub fn get_message_in(
+        &self,
+        queue: Option<&Arc<ConsumeQueue>>,
+        request: &GetMessageRequest<'_>,
+        out: &mut BytesMut,
+    ) -> NonBlockingGetOutcome {
+        let queue = queue.filter(|queue| !queue.is_light_queue && !queue.is_deleted());
+        let outcome = UNITS.with_borrow_mut(|units| self.get(queue, request, out, None, units));
         if let NonBlockingGetOutcome::Done(result) = &outcome {
             self.count(result);
         }
@@ -168,7 +181,7 @@ impl MessageStore {
     ) -> GetMessageResult {
         runtime::blocking::debug_assert_may_block();
         let mut reader = self.cold_read_buffers.acquire();
-        let outcome = self.get(request, out, Some(&mut reader), &mut Vec::new());
+        let outcome = self.get(None, request, out, Some(&mut reader), &mut Vec::new());
         drop(reader);
         let result = match outcome {
             NonBlockingGetOutcome::Done(result) => result,
@@ -216,6 +229,7 @@ impl MessageStore {
     /// Follows upstream `DefaultMessageStore.getMessage`.
     fn get(
         &self,
+        queue: Option<&Arc<ConsumeQueue>>,
         request: &GetMessageRequest<'_>,
         out: &mut BytesMut,
         mut cold: Option<&mut ColdReadBuffer>,
@@ -238,7 +252,8 @@ impl MessageStore {
                 offset
             }
         };
-        let Ok(queue) = self.try_find_queue(request.topic, request.queue_id) else {
+        let find = || self.try_find_queue(request.topic, request.queue_id);
+        let Ok(queue) = queue.map_or_else(find, |known| Ok(Some(Arc::clone(known)))) else {
             return NonBlockingGetOutcome::Done(GetMessageResult::without(
                 ServiceNotAvailable,
                 offset,

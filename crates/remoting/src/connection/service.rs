@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use memory::{MemoryBudget, MemoryPool};
 use protocol::MAX_FRAME;
+use runtime::event_loop::EventLoop;
 
 use super::{Connection, RemotingRequestView};
 use crate::http::ReadinessProbe;
@@ -31,6 +32,8 @@ pub struct ServerConfig {
     /// Memory for requests and unsent output; all ports of a process share it. Default: 256 MiB of
     /// its own.
     pub memory: MemoryBudget,
+    /// Runs the accepted connections; all ports of a process share it. Default: one of its own.
+    pub event_loop: EventLoop,
     /// For a connection whose responses are passed on, see [`Connection::relay`]: a long frame waits
     /// for memory of this pool before it is read, and the body of a response keeps that memory.
     /// Default: none.
@@ -61,6 +64,7 @@ impl Default for ServerConfig {
             max_connections: 10_000,
             idle_timeout: Duration::from_secs(120),
             memory: MemoryBudget::new(DEFAULT_BUDGET_BYTES),
+            event_loop: EventLoop::default(),
             forwarded_response_pool: None,
             requires_authentication: false,
             outbox_backpressure_bytes: 1024 * 1024,

@@ -753,6 +753,31 @@ async fn a_request_that_no_frame_holds_is_not_sent() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_request_is_resumed_whatever_budget_its_task_began_with() {
+    for used in 0..=128 {
+        let (mut peer, io) = duplex(1024);
+        let frame = request(DEFERRED, 1, b"").to_frame();
+        peer.write_all(&frame).await.unwrap();
+        tokio::spawn(async move {
+            for _ in 0..used {
+                tokio::task::coop::consume_budget().await;
+            }
+            let address = "127.0.0.1:1".parse().unwrap();
+            let connection = Connection::detached(address, address);
+            run(
+                &connection,
+                io,
+                &ServerConfig::default(),
+                &EchoService::default(),
+            )
+            .await;
+        });
+        let response = tokio::time::timeout(2 * DEFERRAL, read_frame(&mut peer)).await;
+        assert!(response.is_ok(), "{used}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_deferred_request_keeps_its_place_and_its_wait_is_no_idle_time() {
     assert!(DEFERRAL > ServerConfig::default().idle_timeout);
     let mut rig = rig(ServerConfig::default(), 1 << 16);

@@ -151,10 +151,12 @@ impl TaskContext {
     fn suspend(&self, progress: TaskProgress) {
         self.suspensions.update(|count| count + 1);
         let may_block = crate::blocking::MAY_BLOCK.replace(true);
+        let is_driving = crate::event_loop::IS_DRIVING.replace(false);
         // SAFETY: a context is reached only from the body of its coroutine, or through `CURRENT`
         // while that body runs. The body has set the pointer first, and its yielder outlives it.
         unsafe { &*self.yielder.get() }.suspend(progress);
         crate::blocking::MAY_BLOCK.set(may_block);
+        crate::event_loop::IS_DRIVING.set(is_driving);
     }
 
     /// Polls `future`, and waits for a wake-up if it is pending.

@@ -1,0 +1,344 @@
+//! Runs the tasks of connections on as few threads as their load needs.
+//!
+//! tokio wakes another worker as soon as two tasks are ready. At moderate rates that costs more
+//! than the tasks do. An [`EventLoop`] has a run queue of its own, which a single tokio task (a
+//! *driver*) works off. Further drivers are woken only for a backlog
+//! (`docs/adr/0023-event-loop.md`).
+//!
+//! Tasks are polled in the order in which they were woken. They use tokio's sockets and timers as
+//! usual.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::{Arc, OnceLock, Weak};
+
+use async_task::{Runnable, Task};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
+use tokio::task::coop;
+
+/// With more ready tasks than this for each driver that is awake, another one is woken. A send
+/// and the next pulls of its consumers stay below it.
+const MAX_BACKLOG_PER_DRIVER: usize = 4;
+/// Also with one worker thread, so that the simulation has drivers that overtake each other.
+const MIN_DRIVERS: usize = 2;
+
+thread_local! {
+    /// Whether a driver is polling tasks on this thread.
+    pub(crate) static IS_DRIVING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// An executor within the tokio runtime on which its first task is spawned. Clones share it. It
+/// ends with the last of its clones and tasks, or with that runtime.
+#[derive(Clone, Default)]
+pub struct EventLoop(Arc<Scheduler>);
+
+#[derive(Default)]
+struct Scheduler {
+    run_queue: Mutex<RunQueue>,
+    drivers_spawned: OnceLock<()>,
+}
+
+#[derive(Default)]
+struct RunQueue {
+    tasks: VecDeque<Runnable>,
+    /// The last one has the warmest cache.
+    idle_drivers: Vec<Arc<Notify>>,
+    /// Drivers that were woken and have not begun yet.
+    notified_driver_count: usize,
+    running_driver_count: usize,
+    is_closed: bool,
+}
+
+impl fmt::Debug for EventLoop {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EventLoop").finish_non_exhaustive()
+    }
+}
+
+impl EventLoop {
+    /// Whether the caller is a task of an event loop.
+    pub fn is_current() -> bool {
+        IS_DRIVING.get()
+    }
+
+    /// Starts a task behind all that are ready now.
+    ///
+    /// # Panics
+    ///
+    /// If the first call is made outside of a runtime.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.start(task).detach();
+    }
+
+    /// Runs `task` on this loop while the result is awaited, and cancels it if that is dropped. A
+    /// panic of the task is passed on.
+    pub fn run<F>(&self, task: F) -> impl Future<Output = ()> + Send + use<F>
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (event_loop, task) = (self.clone(), Box::pin(task));
+        async move {
+            event_loop.start(task).fallible().await;
+        }
+    }
+
+    /// Wakes another driver if one is awake. While the only awake worker is stuck in a system
+    /// call, tokio polls neither sockets nor timers, so call this regularly from another thread.
+    pub fn relieve(&self) {
+        let queue = self.0.run_queue.lock();
+        if queue.notified_driver_count + queue.running_driver_count > 0 {
+            wake_driver(queue);
+        }
+    }
+
+    fn start(&self, task: impl Future<Output = ()> + Send + 'static) -> Task<()> {
+        let scheduler = Arc::clone(&self.0);
+        (scheduler.drivers_spawned).get_or_init(|| scheduler.spawn_drivers());
+        let (runnable, task) = async_task::Builder::new()
+            .propagate_panic(true)
+            .spawn(|()| task, move |runnable| scheduler.schedule(runnable));
+        self.0.schedule(runnable);
+        task
+    }
+}
+
+impl Scheduler {
+    fn spawn_drivers(self: &Arc<Self>) {
+        let workers = tokio::runtime::Handle::current().metrics().num_workers();
+        for _ in 0..workers.max(MIN_DRIVERS) {
+            let driver = Driver {
+                scheduler: Arc::downgrade(self),
+                wakeup: Arc::default(),
+            };
+            let wakeup = Arc::clone(&driver.wakeup);
+            self.run_queue.lock().idle_drivers.push(wakeup);
+            crate::task::spawn(driver.run());
+        }
+    }
+
+    fn schedule(&self, task: Runnable) {
+        let mut queue = self.run_queue.lock();
+        if queue.is_closed {
+            drop(queue);
+            return drop(task);
+        }
+        queue.tasks.push_back(task);
+        if queue.needs_driver(IS_DRIVING.get()) {
+            wake_driver(queue);
+        }
+    }
+}
+
+fn wake_driver(mut queue: MutexGuard<'_, RunQueue>) {
+    if let Some(driver) = queue.idle_drivers.pop() {
+        queue.notified_driver_count += 1;
+        drop(queue);
+        driver.notify_one();
+    }
+}
+
+impl Drop for Scheduler {
+    fn drop(&mut self) {
+        for driver in &self.run_queue.get_mut().idle_drivers {
+            driver.notify_one();
+        }
+    }
+}
+
+impl RunQueue {
+    fn needs_driver(&self, is_woken_by_driver: bool) -> bool {
+        let awake = self.notified_driver_count + self.running_driver_count;
+        if is_woken_by_driver {
+            // tokio would queue a second driver behind the caller, in the LIFO slot of its thread.
+            return awake == 0;
+        }
+        // A running driver may be stuck, for example in a write to a slow disk.
+        self.notified_driver_count == 0 || self.tasks.len() > MAX_BACKLOG_PER_DRIVER * awake
+    }
+}
+
+struct Driver {
+    scheduler: Weak<Scheduler>,
+    wakeup: Arc<Notify>,
+}
+
+impl Driver {
+    async fn run(self) {
+        loop {
+            self.wakeup.notified().await;
+            let Some(scheduler) = self.scheduler.upgrade() else {
+                return;
+            };
+            {
+                let mut queue = scheduler.run_queue.lock();
+                queue.notified_driver_count -= 1;
+                queue.running_driver_count += 1;
+            }
+            while let Some(task) = self.next_task(&scheduler) {
+                IS_DRIVING.set(true);
+                task.run();
+                IS_DRIVING.set(false);
+                // All tasks share this task's budget. Without any they would poll in vain.
+                coop::consume_budget().await;
+                if !coop::has_budget_remaining() {
+                    tokio::task::yield_now().await;
+                }
+            }
+        }
+    }
+
+    /// After `None` this driver is idle.
+    fn next_task(&self, scheduler: &Scheduler) -> Option<Runnable> {
+        let mut queue = scheduler.run_queue.lock();
+        let task = queue.tasks.pop_front();
+        if task.is_none() {
+            queue.running_driver_count -= 1;
+            queue.idle_drivers.push(Arc::clone(&self.wakeup));
+        }
+        task
+    }
+}
+
+impl Drop for Driver {
+    /// The runtime shuts down. Queued tasks and the scheduler would keep each other alive.
+    fn drop(&mut self) {
+        if let Some(scheduler) = self.scheduler.upgrade() {
+            let mut queue = scheduler.run_queue.lock();
+            queue.is_closed = true;
+            let tasks = std::mem::take(&mut queue.tasks);
+            drop(queue);
+            drop(tasks);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::task::Poll;
+    use std::time::Duration;
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    fn awake_drivers(event_loop: &EventLoop) -> usize {
+        let queue = event_loop.0.run_queue.lock();
+        queue.notified_driver_count + queue.running_driver_count
+    }
+
+    #[tokio::test]
+    async fn a_second_driver_is_woken_only_for_a_backlog() {
+        let event_loop = EventLoop::default();
+        for _ in 0..MAX_BACKLOG_PER_DRIVER {
+            event_loop.spawn(async {});
+            assert_eq!(awake_drivers(&event_loop), 1);
+        }
+        event_loop.spawn(async {});
+        assert_eq!(awake_drivers(&event_loop), 2);
+    }
+
+    #[tokio::test]
+    async fn a_task_spawned_by_a_task_runs_after_those_that_were_ready_on_the_same_driver() {
+        let (event_loop, (polled, order)) = (EventLoop::default(), mpsc::channel());
+        let (inner, last, (done, ended)) = (event_loop.clone(), polled.clone(), oneshot::channel());
+        event_loop.spawn(async move {
+            inner.spawn(async move {
+                last.send("spawned").unwrap();
+                done.send(()).unwrap();
+            });
+            assert_eq!(awake_drivers(&inner), 1);
+        });
+        event_loop.spawn(async move { polled.send("ready").unwrap() });
+        ended.await.unwrap();
+        assert_eq!(Vec::from_iter(order), ["ready", "spawned"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_task_that_blocks_its_driver_does_not_hold_up_later_ones() {
+        let event_loop = EventLoop::default();
+        let ((unblock, blocked), (begin, begun)) = (mpsc::channel(), oneshot::channel());
+        event_loop.spawn(async move {
+            begin.send(()).unwrap();
+            blocked.recv().unwrap()
+        });
+        begun.await.unwrap();
+        event_loop
+            .run(async move { unblock.send(()).unwrap() })
+            .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_relieved_loop_has_timers_while_the_worker_that_polled_them_is_stuck() {
+        let (event_loop, (unblock, blocked)) = (EventLoop::default(), mpsc::channel());
+        let (done, ended) = mpsc::channel();
+        event_loop.spawn(async move {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            blocked.recv().unwrap();
+            done.send(()).unwrap();
+        });
+        event_loop.spawn(async move {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            unblock.send(()).unwrap();
+        });
+        while ended.recv_timeout(Duration::from_millis(20)).is_err() {
+            event_loop.relieve();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_task_that_is_always_ready_does_not_starve_the_runtime() {
+        let event_loop = EventLoop::default();
+        event_loop.spawn(std::future::poll_fn(|cx| {
+            cx.waker().wake_by_ref();
+            Poll::Pending
+        }));
+        event_loop.run(tokio::task::yield_now()).await;
+    }
+
+    #[tokio::test]
+    async fn a_panic_reaches_the_owner_of_its_task_and_no_other() {
+        let event_loop = EventLoop::default();
+        event_loop.spawn(async { panic!("detached") });
+        let owned = tokio::spawn(event_loop.run(async { panic!("owned") }));
+        assert!(owned.await.unwrap_err().is_panic());
+        event_loop.run(async {}).await;
+    }
+
+    /// A task that never ends, and a receiver that fails when it is dropped.
+    fn endless() -> (impl Future<Output = ()>, oneshot::Receiver<()>) {
+        let (alive, dropped) = oneshot::channel();
+        let task = async move {
+            let _alive = alive;
+            std::future::pending().await
+        };
+        (task, dropped)
+    }
+
+    #[tokio::test]
+    async fn a_task_is_cancelled_with_its_owner_and_the_drivers_end_with_the_last_task() {
+        let (task, dropped) = endless();
+        let owner = tokio::spawn(EventLoop::default().run(task));
+        tokio::task::yield_now().await;
+        owner.abort();
+        dropped.await.unwrap_err();
+        let metrics = tokio::runtime::Handle::current().metrics();
+        while metrics.num_alive_tasks() > 0 {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    #[test]
+    fn queued_tasks_are_dropped_with_the_runtime() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build();
+        let (runtime, (task, mut dropped)) = (runtime.unwrap(), endless());
+        runtime.block_on(async { EventLoop::default().spawn(task) });
+        drop(runtime);
+        assert_eq!(
+            dropped.try_recv(),
+            Err(oneshot::error::TryRecvError::Closed)
+        );
+    }
+}
