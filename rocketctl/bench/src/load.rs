@@ -389,11 +389,7 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
     }
 
     let began = Instant::now();
-    // The timer starts after `began`, so at each tick a request is already due.
-    let timer = load
-        .requests_per_second
-        .map(|rate| pace(&poll, rate))
-        .transpose()?;
+    let (schedule, timer) = pace(&poll, load)?.unzip();
     let measure_from = began + load.warmup;
     let mut stop_at = measure_from + load.duration;
     let mut generator = LoadGenerator {
@@ -401,7 +397,7 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
         epoll: poll,
         connections,
         unique_key_counter: 0,
-        next_send_at: began,
+        schedule,
         next_connection: 0,
     };
     let mut tally = LoadGeneratorStats::new()?;
@@ -518,22 +514,51 @@ pub(crate) fn report(
     }
 }
 
-/// A timer that fires each time a request is due. Timeouts of `epoll` cannot be used, because they
-/// are whole milliseconds.
-fn pace(poll: &OwnedFd, rate: f64) -> Result<OwnedFd> {
-    let timer = timerfd_create(
-        TimerfdClockId::Monotonic,
-        TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK,
-    )?;
-    let gap = timespec(Duration::from_secs_f64(1.0 / rate));
-    let each = Itimerspec {
-        it_interval: gap,
-        it_value: gap,
+/// The times at which the requests of an open loop are due.
+struct SendSchedule {
+    next_number: u32,
+    next_due: Instant,
+    gap: Duration,
+}
+
+impl SendSchedule {
+    /// Also returns a timer that fires each time a request is due. Timeouts of `epoll` and of tokio
+    /// cannot be used, because they are whole milliseconds.
+    fn start(rate: f64) -> Result<(Self, OwnedFd)> {
+        let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
+        let timer = timerfd_create(TimerfdClockId::Monotonic, flags)?;
+        let gap = Duration::from_secs_f64(1.0 / rate);
+        let schedule = Self {
+            next_number: 0,
+            // The timer starts later, so at each tick a request is already due.
+            next_due: Instant::now() + gap,
+            gap,
+        };
+        let each = Itimerspec {
+            it_interval: timespec(gap),
+            it_value: timespec(gap),
+        };
+        timerfd_settime(&timer, TimerfdTimerFlags::empty(), &each)?;
+        Ok((schedule, timer))
+    }
+
+    /// Takes the number and the time of the next request, if it is due.
+    fn next_due(&mut self, now: Instant) -> Option<(u32, Instant)> {
+        let next = (self.next_due <= now).then_some((self.next_number, self.next_due))?;
+        (self.next_number, self.next_due) = (next.0.wrapping_add(1), next.1 + self.gap);
+        Some(next)
+    }
+}
+
+/// For an open loop: starts its schedule, and lets `poll` report the timer as [`TICK`].
+fn pace(poll: &OwnedFd, load: &BenchWorkload) -> Result<Option<(SendSchedule, OwnedFd)>> {
+    let Some(rate) = load.requests_per_second else {
+        return Ok(None);
     };
-    timerfd_settime(&timer, TimerfdTimerFlags::empty(), &each)?;
+    let (schedule, timer) = SendSchedule::start(rate)?;
     let event = epoll::EventData::new_u64(TICK);
     epoll::add(poll, &timer, event, epoll::EventFlags::IN)?;
-    Ok(timer)
+    Ok(Some((schedule, timer)))
 }
 
 fn timespec(time: Duration) -> Timespec {
@@ -548,7 +573,8 @@ struct LoadGenerator<'a> {
     epoll: OwnedFd,
     connections: Vec<LoadGeneratorConnection>,
     unique_key_counter: u64,
-    next_send_at: Instant,
+    /// Set in an open loop.
+    schedule: Option<SendSchedule>,
     /// The connection that sends next in an open loop.
     next_connection: usize,
 }
@@ -582,22 +608,20 @@ impl LoadGenerator<'_> {
     /// Open loop: sends all requests that are due while there are free slots, on the connections in
     /// turns.
     fn send_due(&mut self, now: Instant, tally: &mut LoadGeneratorStats) -> Result<()> {
-        let Some(rate) = self.workload.requests_per_second else {
-            return Ok(());
-        };
-        let (gap, now_ms) = (Duration::from_secs_f64(1.0 / rate), unix_ms());
-        while self.next_send_at <= now {
+        let now_ms = unix_ms();
+        loop {
             let free = (0..self.connections.len())
                 .map(|i| (self.next_connection + i) % self.connections.len())
-                .find(|&i| !self.connections[i].idle_slots.is_empty());
-            let Some(n) = free else { break };
-            self.next_connection = n + 1;
-            let link = &mut self.connections[n];
-            let Some(slot) = link.idle_slots.pop() else {
+                .find_map(|i| Some((i, *self.connections[i].idle_slots.last()?)));
+            let Some((n, slot)) = free else { break };
+            let Some((_, due)) = self.schedule.as_mut().and_then(|all| all.next_due(now)) else {
                 break;
             };
+            self.next_connection = n + 1;
+            let link = &mut self.connections[n];
+            link.idle_slots.pop();
             let s = &mut link.slots[slot as usize];
-            s.scheduled_send_at = self.next_send_at;
+            s.scheduled_send_at = due;
             let late = Instant::now().saturating_duration_since(s.scheduled_send_at);
             tally
                 .send_schedule_delay
@@ -609,7 +633,6 @@ impl LoadGenerator<'_> {
                 now_ms,
                 &mut link.output,
             );
-            self.next_send_at += gap;
             self.flush(n)?;
         }
         Ok(())

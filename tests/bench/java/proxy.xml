@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- The same for Apache's broker 5.3.3 with its proxy for gRPC, which run in one process. -->
+<!-- The same for Apache's broker 5.5.0 with its proxy for gRPC, which run in one process. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>io.rocketcluster.bench</groupId>
@@ -7,7 +7,7 @@
   <version>1</version>
   <packaging>pom</packaging>
   <properties>
-    <rocketmq.version>5.3.3</rocketmq.version>
+    <rocketmq.version>5.5.0</rocketmq.version>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
   </properties>
   <dependencies>

@@ -15,7 +15,7 @@ use clap::{Args, ValueEnum};
 
 use super::cost::{self, BenchCostCheckArgs};
 use super::servers::{self, BenchCluster, BenchDeploymentMode, BrokerImplementation};
-use super::summary::{BenchScenarioResult, SavedBenchResults, ThroughputRatio};
+use super::summary::{BenchScenarioResult, DeliveryTime, SavedBenchResults, ThroughputRatio};
 use super::{failover, lite, pubsub, scenarios};
 
 #[derive(Args, Debug)]
@@ -31,7 +31,7 @@ pub(crate) struct BenchCompareArgs {
     /// Pairs of runs for each load.
     #[arg(long, default_value_t = 5)]
     pub(super) pairs: usize,
-    /// Seconds of each run.
+    /// Seconds of each run. For loads with waiting consumers it is rounded up to a multiple of 10.
     #[arg(long, default_value_t = 5.0)]
     pub(super) duration: f64,
     /// Most seconds of load on upstream before a measurement. Its speed grows until the JIT has
@@ -68,11 +68,25 @@ pub(crate) struct BenchCompareArgs {
 /// One block of results. Its name is also in the marks of the Markdown file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum BenchScenario {
-    /// 3,000 and 10,000 sends a second to 50 topics, on which two consumer groups wait: CPU per send
+    /// 1,000 to 10,000 sends a second to 50 topics, on which two consumer groups wait: CPU per send
     /// and the time until its delivery.
     Pubsub,
     /// The same, compared with a server that does only the reads and writes that no broker can avoid.
     PubsubFloor,
+    /// The same with gRPC clients, compared with Apache's proxy and broker 5.5.0 in one process.
+    PubsubGrpc,
+    /// The same, compared with the build of ours in ROCKETCLUSTER_EARLIER_BIN.
+    EarlierGrpc,
+    /// The row `pubsub` in a dledger group and in controller mode, compared with that build.
+    EarlierReplicated,
+    /// The row `send`, compared with that build.
+    EarlierSend,
+    /// The row `pubsub-floor` with gRPC clients.
+    FloorGrpc,
+    /// The row `pubsub-floor` with two replicas, and with one.
+    FloorReplicated,
+    /// p99 of sends on 64 connections, at 80 % of the rate that upstream sustains.
+    TailLatency,
     /// Sends with ASYNC_FLUSH, a new one for each response: TPS, broker CPU per message, p50, p99.
     Send,
     /// 5,000 sends a second, independent of the responses: p50, p99.
@@ -106,7 +120,7 @@ pub(super) enum BenchScenario {
     Restart,
     /// CPU per message if messages go to 4 or to 10,000 queues in turns.
     Queues,
-    /// Clients that speak gRPC, compared with Apache's proxy and broker 5.3.3 in one process:
+    /// Clients that speak gRPC, compared with Apache's proxy and broker 5.5.0 in one process:
     /// sends, and receives of 32 with their acknowledgements.
     Grpc,
     /// The same for messages that are popped through remoting.
@@ -147,43 +161,12 @@ pub(super) enum BenchScenario {
     All,
 }
 
-const ALL: [BenchScenario; 35] = [
-    BenchScenario::Pubsub,
-    BenchScenario::PubsubFloor,
-    BenchScenario::Send,
-    BenchScenario::Open,
-    BenchScenario::Transactions,
-    BenchScenario::SyncFlush,
-    BenchScenario::Pull,
-    BenchScenario::Filter,
-    BenchScenario::Timers,
-    BenchScenario::Grpc,
-    BenchScenario::Pop,
-    BenchScenario::Leases,
-    BenchScenario::LiteTopics,
-    BenchScenario::LiteConsumers,
-    BenchScenario::LiteSends,
-    BenchScenario::TopicChange,
-    BenchScenario::Memory,
-    BenchScenario::Signed,
-    BenchScenario::Tls,
-    BenchScenario::Access,
-    BenchScenario::Console,
-    BenchScenario::Start,
-    BenchScenario::Restart,
-    BenchScenario::Queues,
-    BenchScenario::Backlog,
-    BenchScenario::Stall,
-    BenchScenario::Throttled,
-    BenchScenario::FirstSecond,
-    BenchScenario::Cost,
-    BenchScenario::SyncMaster,
-    BenchScenario::Dledger,
-    BenchScenario::Failover,
-    BenchScenario::Switchover,
-    BenchScenario::DledgerFailover,
-    BenchScenario::FailoverThroughput,
-];
+impl BenchScenario {
+    fn all() -> impl Iterator<Item = Self> {
+        let rows = Self::value_variants().iter().copied();
+        rows.filter(|row| *row != Self::All)
+    }
+}
 
 /// The name in the marks of the summary.
 const SUMMARY: &str = "summary";
@@ -193,8 +176,12 @@ const NOT_WARM: &str = " †";
 /// Seconds at the beginning of each run that are not measured.
 const SHORT_WARMUP: f64 = 1.0;
 
+/// Seconds after which our broker syncs queues and index at a low rate. Loads with subscribers are
+/// measured for a multiple of it, so that this work counts.
+const SYNC_PERIOD: f64 = 10.0;
+
 /// Seconds of each run while upstream warms up.
-const WARMING_RUN: f64 = 3.0;
+pub(super) const WARMING_RUN: f64 = 3.0;
 /// This many consecutive runs are compared with the same number before them.
 const WARM_RUNS: usize = 4;
 /// Upstream counts as warm when it got faster by less than this share.
@@ -229,6 +216,8 @@ pub(super) struct BenchResultRow {
     pub(super) met: Option<bool>,
     /// Set if the row compares our messages a second with upstream's.
     pub(super) throughput: Option<ThroughputRatio>,
+    /// Set if it compares the time until delivery with upstream's.
+    pub(super) delivery: Option<DeliveryTime>,
 }
 
 impl BenchResultRow {
@@ -243,6 +232,7 @@ impl BenchResultRow {
             bar: format!("≤ {bar} {unit}"),
             met: Some(ours <= bar),
             throughput: None,
+            delivery: None,
         }
     }
 
@@ -292,6 +282,8 @@ pub(super) struct ComparedBenchMetric {
     more_is_better: bool,
     /// The least ratio.
     bar: Option<f64>,
+    /// Set for a time until delivery: the offered sends a second, and the percentile.
+    delivery_rate_and_percentile: Option<(u32, u8)>,
 }
 
 impl ComparedBenchMetric {
@@ -302,6 +294,7 @@ impl ComparedBenchMetric {
             value: |r| r.messages_per_second,
             more_is_better: true,
             bar: Some(bar),
+            delivery_rate_and_percentile: None,
         }
     }
 
@@ -312,6 +305,7 @@ impl ComparedBenchMetric {
             value: |r| r.broker_cpu_us_per_message.unwrap_or(f64::NAN),
             more_is_better: false,
             bar: Some(bar),
+            delivery_rate_and_percentile: None,
         }
     }
 
@@ -322,11 +316,12 @@ impl ComparedBenchMetric {
             value: |r| r.p50_ms,
             more_is_better: false,
             bar: None,
+            delivery_rate_and_percentile: None,
         }
     }
 
-    /// For a load with subscribers. The bar is for the CPU time and the median.
-    pub(super) fn of_deliveries(bar: Option<f64>) -> [Self; 3] {
+    /// For a load with subscribers, with bars for the CPU time and for the median.
+    pub(super) fn of_deliveries(rate: u32, [bar, p50_bar]: [Option<f64>; 2]) -> [Self; 3] {
         [
             ComparedBenchMetric {
                 what: "broker CPU per send",
@@ -336,12 +331,14 @@ impl ComparedBenchMetric {
             ComparedBenchMetric {
                 what: "p50 until delivery",
                 value: |r| r.delivery_p50_ms.unwrap_or(f64::NAN),
-                bar,
+                bar: p50_bar,
+                delivery_rate_and_percentile: Some((rate, 50)),
                 ..Self::p50()
             },
             ComparedBenchMetric {
                 what: "p99 until delivery",
                 value: |r| r.delivery_p99_ms.unwrap_or(f64::NAN),
+                delivery_rate_and_percentile: Some((rate, 99)),
                 ..Self::p50()
             },
         ]
@@ -361,7 +358,7 @@ pub(super) fn run(args: &BenchCompareArgs) -> Result<()> {
     ensure!((1..=50).contains(&args.pairs), "--pairs: 1 to 50");
     ensure!((1..=1_000).contains(&args.events), "--events: 1 to 1,000");
     let rows: Vec<BenchScenario> = if args.rows.contains(&BenchScenario::All) {
-        ALL.to_vec()
+        BenchScenario::all().collect()
     } else {
         args.rows.clone()
     };
@@ -429,6 +426,7 @@ fn update_summary(
             .filter(|line| line.met == Some(false))
             .map(|line| line.what.clone())
             .collect(),
+        deliveries: lines.iter().filter_map(|line| line.delivery).collect(),
         throughput: lines
             .into_iter()
             .filter_map(|line| line.throughput)
@@ -491,8 +489,17 @@ impl BenchContext<'_> {
     fn row(&self, row: BenchScenario) -> Result<Vec<BenchResultRow>> {
         match row {
             BenchScenario::Pubsub => pubsub::against_upstream(self),
-            BenchScenario::PubsubFloor => pubsub::against_floor(self),
-            BenchScenario::Send => scenarios::send(self),
+            BenchScenario::PubsubFloor => pubsub::against_floor(self, &pubsub::REMOTING),
+            BenchScenario::FloorGrpc => pubsub::against_floor(self, &pubsub::GRPC),
+            BenchScenario::FloorReplicated => pubsub::against_floor(self, &pubsub::REPLICATED),
+            BenchScenario::PubsubGrpc => pubsub::grpc(self, BrokerImplementation::Original, 5.0),
+            BenchScenario::EarlierGrpc => {
+                pubsub::grpc(self, BrokerImplementation::EarlierBuild, 2.0)
+            }
+            BenchScenario::EarlierReplicated => pubsub::replicated(self),
+            BenchScenario::EarlierSend => scenarios::send(self, BrokerImplementation::EarlierBuild),
+            BenchScenario::TailLatency => scenarios::tail_latency(self),
+            BenchScenario::Send => scenarios::send(self, BrokerImplementation::Original),
             BenchScenario::Open => scenarios::open(self),
             BenchScenario::Transactions => scenarios::transactions(self),
             BenchScenario::SyncFlush => scenarios::sync_flush(self),
@@ -538,7 +545,7 @@ impl BenchContext<'_> {
         self.check_space()?;
         let dir = self.dir.join(match side {
             BrokerImplementation::Original => "original",
-            BrokerImplementation::Baseline => "baseline",
+            BrokerImplementation::Baseline | BrokerImplementation::EarlierBuild => "baseline",
             BrokerImplementation::Ours => "ours",
         });
         servers::start(side, mode, &dir, &self.cache, extra)
@@ -630,10 +637,23 @@ impl BenchContext<'_> {
             None
         };
         measure(ours, SHORT_WARMUP, 0.0)?;
+        let seconds = match load(ours).subscribers {
+            Some(_) => (self.args.duration / SYNC_PERIOD).ceil() * SYNC_PERIOD,
+            None => self.args.duration,
+        };
         let mut pairs = Vec::new();
         for n in 1..=self.args.pairs {
-            let a = measure(original, self.args.duration, SHORT_WARMUP)?;
-            let b = measure(ours, self.args.duration, SHORT_WARMUP)?;
+            let a = measure(original, seconds, SHORT_WARMUP)?;
+            let b = measure(ours, seconds, SHORT_WARMUP)?;
+            if a.failures > 0 {
+                ensure!(
+                    upstream_warm.is_some(),
+                    "the other side failed: {:?}",
+                    a.first_failure
+                );
+                let failed = format!("{label} had {} failures in pair {n}", a.failures);
+                self.warmed.borrow_mut().push(failed);
+            }
             eprintln!("{label} pair {n}: {}", describe_pair(&a, &b));
             ensure!(
                 b.failures == 0,
@@ -652,7 +672,7 @@ impl BenchContext<'_> {
     }
 
     /// Puts load on upstream until it gets no faster. Returns whether it got there, and a summary.
-    fn warm(&self, run: impl Fn() -> Result<BenchLoadReport>) -> Result<(bool, String)> {
+    pub(super) fn warm(&self, run: impl Fn() -> Result<BenchLoadReport>) -> Result<(bool, String)> {
         let mut costs = Vec::new();
         loop {
             // The CPU time per message is a better measure than the throughput, because other
@@ -791,13 +811,8 @@ impl ComparedBenchMetric {
         let (low, high) = better
             .iter()
             .fold((f64::MAX, f64::MIN), |(l, h), &x| (l.min(x), h.max(x)));
-        let side = |f: &dyn Fn(&(BenchLoadReport, BenchLoadReport)) -> f64| {
-            format!(
-                "{} {}",
-                format_number(median(pairs.iter().map(f))),
-                self.unit
-            )
-        };
+        let other = median(pairs.iter().map(|pair| (self.value)(&pair.0)));
+        let ours = median(pairs.iter().map(|pair| (self.value)(&pair.1)));
         let mark = if upstream_warm == Some(false) {
             NOT_WARM
         } else {
@@ -813,12 +828,23 @@ impl ComparedBenchMetric {
                     high,
                     warm,
                 }),
+            delivery: (upstream_warm
+                .filter(|warm| *warm)
+                .and(self.delivery_rate_and_percentile))
+            .map(|(rate, percentile)| DeliveryTime {
+                rate,
+                percentile,
+                upstream_ms: other,
+                ours_ms: ours,
+            }),
             what: format!("{label}{mark} {}", self.what),
-            original: side(&|p| (self.value)(&p.0)),
-            ours: side(&|p| (self.value)(&p.1)),
+            original: format!("{} {}", format_number(other), self.unit),
+            ours: format!("{} {}", format_number(ours), self.unit),
             better: format!("{middle:.2}×"),
             range: format!("{low:.2}–{high:.2}×"),
-            bar: self.bar.map_or("–".into(), |bar| format!("≥ {bar}×")),
+            bar: self.bar.map_or("–".into(), |bar| {
+                format!("≥ {}×", (bar * 100.0).round() / 100.0)
+            }),
             met: self.bar.map(|bar| middle >= bar),
         }
     }
@@ -880,7 +906,7 @@ fn write_between_marks(file: &Path, row: &str, text: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::summary::CHART;
+    use crate::summary::{CHART, DELIVERY_CHART};
 
     fn page() -> PathBuf {
         PathBuf::from("../../docs/performance.md")
@@ -934,7 +960,7 @@ mod tests {
     #[test]
     fn every_row_has_its_place_in_the_documentation() {
         let text = fs::read_to_string(page()).unwrap();
-        for row in ALL {
+        for row in BenchScenario::all() {
             find_marks(&text, &name_of(row)).unwrap();
         }
     }
@@ -956,6 +982,8 @@ mod tests {
         );
         let chart = fs::read_to_string(page.with_file_name(CHART)).unwrap();
         assert_eq!(chart, results.chart(), "{hint}");
+        let deliveries = fs::read_to_string(page.with_file_name(DELIVERY_CHART)).unwrap();
+        assert_eq!(deliveries, results.delivery_chart(), "{hint}");
         for ratio in results.ratios(false) {
             assert!(!chart.contains(&format!(">{}<", ratio.load)), "{ratio:?}");
         }

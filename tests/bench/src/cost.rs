@@ -266,7 +266,7 @@ fn measured_receives(servers: &BenchCluster, acks_per_call: usize) -> Result<u64
         acks_per_call,
         ..BenchWorkload::sends(servers.broker, 4, 1)
     };
-    scenarios::make_group(servers, &load.consumer_group, &load.topic)?;
+    scenarios::make_group(servers, &load.consumer_group, &load.topic, load.queues)?;
     run_until(&load, MEASURED_GRPC_MESSAGES)
 }
 

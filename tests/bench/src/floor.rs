@@ -1,6 +1,10 @@
 //! The least that any broker has to do for the row `pubsub`: one thread, one `pwrite` for each turn
 //! of its event loop, and one write for each connection. It has no index, checksums, consumer offsets
 //! or retention, and trusts its clients. What it costs is mostly the kernel's wake-ups.
+//!
+//! With replicas, a message counts when the first of them has written it, too.
+
+mod grpc;
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
@@ -10,7 +14,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use protocol::request_code::{PULL_MESSAGE, SEND_MESSAGE_V2};
 use rustix::event::epoll::{self, EventData, EventFlags};
 
@@ -21,14 +25,35 @@ const RECORD_TAIL: usize = 120;
 const KEPT_RECORDS: usize = 64;
 const READ_BUFFER: usize = 1 << 20;
 const MAX_EVENTS: usize = 64;
-/// Identifies the events of the listener. Connections are numbered from 0.
+/// Identifies the events of the listener. Clients are numbered from 0, replicas from `FIRST_REPLICA`.
 const LISTENER: u64 = u64::MAX;
+const FIRST_REPLICA: u64 = 1 << 32;
 
 #[derive(Args, Debug)]
 pub(crate) struct FloorArgs {
     listen: SocketAddr,
     /// The file to which messages are appended.
     log: PathBuf,
+    #[arg(value_enum)]
+    role: FloorRole,
+    /// The replicas of a master for remoting clients.
+    replicas: Vec<SocketAddr>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum FloorRole {
+    Remoting,
+    Grpc,
+    Replica,
+}
+
+/// A message that is appended and not answered yet.
+struct FloorSend {
+    end_offset: u64,
+    connection: usize,
+    opaque: String,
+    queue: String,
+    record: Vec<u8>,
 }
 
 #[derive(Default)]
@@ -51,21 +76,51 @@ struct FloorBroker {
     connections: Vec<FloorConnection>,
     queues: HashMap<String, FloorQueue>,
     unwritten: Vec<u8>,
+    written_offset: u64,
+    unconfirmed: VecDeque<FloorSend>,
     /// The connections that may have output.
     unflushed: Vec<usize>,
 }
 
 /// Serves until the process is ended.
 pub(crate) fn run(args: &FloorArgs) -> Result<()> {
-    let (listener, log) = (TcpListener::bind(args.listen)?, File::create(&args.log)?);
+    let log = File::create(&args.log)?;
+    match args.role {
+        FloorRole::Remoting => run_master(&TcpListener::bind(args.listen)?, &log, &args.replicas),
+        FloorRole::Grpc => grpc::run(args.listen, log),
+        FloorRole::Replica => run_replica(&TcpListener::bind(args.listen)?, &log),
+    }
+}
+
+/// Writes what it gets, and reports the end of its log.
+fn run_replica(listener: &TcpListener, log: &File) -> Result<()> {
+    let (mut input, mut end) = (vec![0; READ_BUFFER], 0);
+    loop {
+        let (mut master, _) = listener.accept()?;
+        master.set_nodelay(true)?;
+        while let count @ 1.. = master.read(&mut input)? {
+            log.write_all_at(&input[..count], end)?;
+            end += count as u64;
+            master.write_all(&end.to_be_bytes())?;
+        }
+    }
+}
+
+fn run_master(listener: &TcpListener, log: &File, replicas: &[SocketAddr]) -> Result<()> {
     let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+    let replicas = replicas.iter().map(TcpStream::connect);
+    let mut replicas = replicas.collect::<Result<Vec<_>, _>>()?;
+    for (id, replica) in (FIRST_REPLICA..).zip(&replicas) {
+        replica.set_nodelay(true)?;
+        epoll::add(&poll, replica, EventData::new_u64(id), EventFlags::IN)?;
+    }
     epoll::add(
         &poll,
-        &listener,
+        listener,
         EventData::new_u64(LISTENER),
         EventFlags::IN,
     )?;
-    let (mut broker, mut log_end) = (FloorBroker::default(), 0);
+    let mut broker = FloorBroker::default();
     let mut events = Vec::with_capacity(MAX_EVENTS);
     loop {
         events.clear();
@@ -85,6 +140,14 @@ pub(crate) fn run(args: &FloorArgs) -> Result<()> {
                     input_len: 0,
                     output: Vec::new(),
                 });
+            } else if let Some(replica) = id.checked_sub(FIRST_REPLICA) {
+                // Each report is one small write, so it is never split.
+                let mut reports = [0; 1024];
+                let count = replicas[replica as usize].read(&mut reports)?;
+                let last = reports[..count]
+                    .last_chunk()
+                    .context("a replica has ended")?;
+                broker.confirm(u64::from_be_bytes(*last));
             } else if !broker.read(id as usize)? {
                 epoll::delete(&poll, &broker.connections[id as usize].socket)?;
                 for queue in broker.queues.values_mut() {
@@ -92,8 +155,14 @@ pub(crate) fn run(args: &FloorArgs) -> Result<()> {
                 }
             }
         }
-        log.write_all_at(&broker.unwritten, log_end)?;
-        log_end += broker.unwritten.len() as u64;
+        log.write_all_at(&broker.unwritten, broker.written_offset)?;
+        broker.written_offset += broker.unwritten.len() as u64;
+        for replica in &mut replicas {
+            replica.write_all(&broker.unwritten)?;
+        }
+        if replicas.is_empty() {
+            broker.confirm(broker.written_offset);
+        }
         broker.unwritten.clear();
         for id in broker.unflushed.drain(..) {
             let connection = &mut broker.connections[id];
@@ -122,7 +191,6 @@ impl FloorBroker {
         let left = rest.len();
         input.copy_within(end - left..end, 0);
         (self.connections[id].input, self.connections[id].input_len) = (input, left);
-        self.unflushed.push(id);
         Ok(true)
     }
 
@@ -136,24 +204,24 @@ impl FloorBroker {
             _ => [r#""topic""#, r#""queueId""#],
         }
         .map(|key| value(header, key));
-        let queue = self.queues.entry(format!("{topic}/{queue}")).or_default();
-        let mut lag = 0;
+        let name = format!("{topic}/{queue}");
         if code == SEND_MESSAGE_V2 {
             let size = RECORD_HEAD + body.len() + RECORD_TAIL;
             let mut record = vec![0; size];
             record[..4].copy_from_slice(&(size as u32).to_be_bytes());
             record[RECORD_HEAD..][..body.len()].copy_from_slice(body);
             self.unwritten.extend_from_slice(&record);
-            if queue.records.len() == KEPT_RECORDS {
-                queue.records.pop_front();
-            }
-            queue.records.push_back(record);
-            queue.max_offset += 1;
-            while let Some((consumer, opaque)) = queue.suspended_pulls.pop() {
-                queue.respond(&mut self.connections[consumer].output, &opaque, 1);
-                self.unflushed.push(consumer);
-            }
-        } else if code == PULL_MESSAGE {
+            self.unconfirmed.push_back(FloorSend {
+                end_offset: self.written_offset + self.unwritten.len() as u64,
+                connection: id,
+                opaque: opaque.to_owned(),
+                queue: name,
+                record,
+            });
+            return Ok(());
+        }
+        let (queue, mut lag) = (self.queues.entry(name).or_default(), 0);
+        if code == PULL_MESSAGE {
             lag = queue.max_offset - value(header, r#""queueOffset""#).parse::<usize>()?;
             if lag == 0 {
                 queue.suspended_pulls.push((id, opaque.to_owned()));
@@ -161,7 +229,33 @@ impl FloorBroker {
             }
         }
         queue.respond(&mut self.connections[id].output, opaque, lag);
+        self.unflushed.push(id);
         Ok(())
+    }
+
+    /// Delivers and acknowledges the messages up to this offset of the log.
+    fn confirm(&mut self, offset: u64) {
+        while let Some(send) = self
+            .unconfirmed
+            .pop_front_if(|send| send.end_offset <= offset)
+        {
+            let queue = self.queues.entry(send.queue).or_default();
+            if queue.records.len() == KEPT_RECORDS {
+                queue.records.pop_front();
+            }
+            queue.records.push_back(send.record);
+            queue.max_offset += 1;
+            while let Some((consumer, opaque)) = queue.suspended_pulls.pop() {
+                queue.respond(&mut self.connections[consumer].output, &opaque, 1);
+                self.unflushed.push(consumer);
+            }
+            queue.respond(
+                &mut self.connections[send.connection].output,
+                &send.opaque,
+                0,
+            );
+            self.unflushed.push(send.connection);
+        }
     }
 }
 

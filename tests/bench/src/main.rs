@@ -61,7 +61,7 @@ enum Cli {
     /// Count the instructions, system calls and thread switches of a message, and fail if they are
     /// above their bars. Needs valgrind and strace.
     Check(cost::BenchCostCheckArgs),
-    /// The server with which the row pubsub-floor compares ours.
+    /// The server with which the rows of floors compare ours.
     #[command(hide = true)]
     Floor(floor::FloorArgs),
 }

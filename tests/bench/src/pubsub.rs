@@ -1,11 +1,11 @@
-//! The rows `pubsub` and `pubsub-floor`: applications send at a steady rate to many topics, while their consumers wait
+//! The rows in which applications send at a steady rate to many topics, while their consumers wait
 //! in long polls.
 
 use anyhow::Result;
 use bench::load::{BenchSubscribers, BenchWorkload};
 
 use super::compare::{BenchContext, BenchResultRow, ComparedBenchMetric};
-use super::scenarios::{ASYNC, make_topic, sends};
+use super::scenarios::{ASYNC, make_group, make_topic, sends};
 use super::servers::{BenchCluster, BenchDeploymentMode, BrokerImplementation};
 
 const SUBSCRIBERS: BenchSubscribers = BenchSubscribers {
@@ -13,8 +13,23 @@ const SUBSCRIBERS: BenchSubscribers = BenchSubscribers {
     consumer_groups: 2,
     connections: 8,
 };
+pub(super) const REMOTING: [(&str, BenchDeploymentMode); 1] =
+    [("remoting", BenchDeploymentMode::Alone)];
+pub(super) const GRPC: [(&str, BenchDeploymentMode); 1] = [("gRPC", BenchDeploymentMode::Grpc)];
+pub(super) const REPLICATED: [(&str, BenchDeploymentMode); 2] = [
+    ("dledger", BenchDeploymentMode::Dledger),
+    (
+        "2m-2s-sync with failover",
+        BenchDeploymentMode::Controller { sync: true },
+    ),
+];
 /// Sends a second.
 const RATES: [u32; 2] = [3_000, 10_000];
+const CHART_RATES: [u32; 4] = [1_000, 3_000, 6_000, 10_000];
+/// With gRPC the generator needs most of a core for the higher one.
+const GRPC_RATES: [u32; 2] = [1_000, 3_000];
+/// With replicas we may need 0.7 times the CPU time of the earlier build.
+const LEAST_RATIO_WITH_REPLICAS: f64 = 1.0 / 0.7;
 /// We may need a quarter more than the floor.
 const LEAST_RATIO_TO_FLOOR: f64 = 1.0 / 1.25;
 
@@ -35,37 +50,103 @@ pub(super) fn make_topics(servers: &BenchCluster) -> Result<()> {
     topics.try_for_each(|topic| make_topic(servers, &topic, load.queues))
 }
 
-fn start(bench: &BenchContext<'_>, side: BrokerImplementation) -> Result<BenchCluster> {
-    let servers = bench.start(side, BenchDeploymentMode::Alone, ASYNC)?;
+fn start(
+    bench: &BenchContext<'_>,
+    side: BrokerImplementation,
+    mode: BenchDeploymentMode,
+) -> Result<BenchCluster> {
+    let servers = bench.start(side, mode, ASYNC)?;
     make_topics(&servers)?;
+    if mode == BenchDeploymentMode::Grpc {
+        let load = workload(&servers, None);
+        for group in SUBSCRIBERS.group_names(&load) {
+            for topic in SUBSCRIBERS.topic_names(&load) {
+                make_group(&servers, &group, &topic, load.queues)?;
+            }
+        }
+    }
     Ok(servers)
 }
 
+/// `bars`: for the CPU time, and for the median time until delivery.
 fn compare(
     bench: &BenchContext<'_>,
-    other: &BenchCluster,
-    name: &str,
-    bar: Option<f64>,
+    (other, mode): (&BenchCluster, BenchDeploymentMode),
+    label: &str,
+    bars: [Option<f64>; 2],
 ) -> Result<Vec<BenchResultRow>> {
-    let ours = start(bench, BrokerImplementation::Ours)?;
+    let ours = start(bench, BrokerImplementation::Ours, mode)?;
+    let is_grpc = mode == BenchDeploymentMode::Grpc;
     let mut lines = Vec::new();
-    for rate in RATES {
+    let rates: &[u32] = match other.side {
+        _ if is_grpc => &GRPC_RATES,
+        BrokerImplementation::Original => &CHART_RATES,
+        _ => &RATES,
+    };
+    for &rate in rates {
         lines.extend(bench.pairs(
-            &format!("{rate}/s against {name},"),
+            &format!("{label}, {rate}/s:"),
             [other, &ours],
-            &|servers| workload(servers, Some(rate)),
-            &ComparedBenchMetric::of_deliveries(bar),
+            &|servers| BenchWorkload {
+                grpc: is_grpc.then(|| servers.grpc()),
+                ..workload(servers, Some(rate))
+            },
+            &ComparedBenchMetric::of_deliveries(rate, bars),
         )?);
     }
     Ok(lines)
 }
 
-pub(super) fn against_floor(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
-    let floor = BenchCluster::floor(&bench.dir.join("floor"))?;
-    compare(bench, &floor, "the floor", Some(LEAST_RATIO_TO_FLOOR))
+pub(super) fn against_floor(
+    bench: &BenchContext<'_>,
+    modes: &[(&str, BenchDeploymentMode)],
+) -> Result<Vec<BenchResultRow>> {
+    let mut lines = Vec::new();
+    for &(label, mode) in modes {
+        let floor = BenchCluster::floor(&bench.dir.join("floor"), mode)?;
+        let bar = Some(LEAST_RATIO_TO_FLOOR);
+        let bars = [bar, bar.filter(|_| mode == BenchDeploymentMode::Alone)];
+        lines.extend(compare(
+            bench,
+            (&floor, mode),
+            &format!("floor, {label}"),
+            bars,
+        )?);
+    }
+    Ok(lines)
 }
 
 pub(super) fn against_upstream(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
-    let original = start(bench, BrokerImplementation::Original)?;
-    compare(bench, &original, "Apache", None)
+    let mode = BenchDeploymentMode::Alone;
+    let original = start(bench, BrokerImplementation::Original, mode)?;
+    compare(bench, (&original, mode), "remoting", [None; 2])
+}
+
+pub(super) fn grpc(
+    bench: &BenchContext<'_>,
+    side: BrokerImplementation,
+    cpu_bar: f64,
+) -> Result<Vec<BenchResultRow>> {
+    let mode = BenchDeploymentMode::Grpc;
+    let other = start(bench, side, mode)?;
+    let label = match side {
+        BrokerImplementation::Original => "gRPC",
+        _ => "earlier build, gRPC",
+    };
+    compare(bench, (&other, mode), label, [Some(cpu_bar), None])
+}
+
+pub(super) fn replicated(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
+    let mut lines = Vec::new();
+    for (label, mode) in REPLICATED {
+        let earlier = start(bench, BrokerImplementation::EarlierBuild, mode)?;
+        let bars = [Some(LEAST_RATIO_WITH_REPLICAS), None];
+        lines.extend(compare(
+            bench,
+            (&earlier, mode),
+            &format!("earlier build, {label}"),
+            bars,
+        )?);
+    }
+    Ok(lines)
 }

@@ -16,7 +16,9 @@ use protocol::body::{CreateTopicListRequestBody, SubscriptionGroupConfig, TopicC
 use remoting::{ClientConfig, Credentials, RemotingClient};
 use serde_json::{Value, json};
 
-use super::compare::{BenchContext, BenchResultRow, ComparedBenchMetric, median, shape};
+use super::compare::{
+    BenchContext, BenchResultRow, ComparedBenchMetric, WARMING_RUN, median, shape,
+};
 use super::servers::{self, BenchCluster, BenchDeploymentMode, BrokerImplementation};
 
 pub(super) const ASYNC: &str = "flushDiskType=ASYNC_FLUSH\n";
@@ -32,35 +34,68 @@ pub(super) fn sends(servers: &BenchCluster, connections: usize, window: usize) -
     }
 }
 
-/// The row `send`. Each load gets new stores, so that they need less disk space.
-pub(super) fn send(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
+/// The rows `send` and `earlier-send`. Each load gets new stores, so that they need less disk space.
+pub(super) fn send(
+    bench: &BenchContext<'_>,
+    side: BrokerImplementation,
+) -> Result<Vec<BenchResultRow>> {
     let mut lines = Vec::new();
     for text in &bench.args.loads {
         let (connections, window) = shape(text)?;
-        let original = bench.start(
-            BrokerImplementation::Original,
-            BenchDeploymentMode::Alone,
-            ASYNC,
-        )?;
+        let other = bench.start(side, BenchDeploymentMode::Alone, ASYNC)?;
         let ours = bench.start(
             BrokerImplementation::Ours,
             BenchDeploymentMode::Alone,
             ASYNC,
         )?;
-        let p99 = (text == "64x1").then_some(4.0);
-        lines.extend(bench.pairs(
-            &format!("send {text}"),
-            [&original, &ours],
-            &|servers| sends(servers, connections, window),
-            &[
+        let metrics = if side == BrokerImplementation::Original {
+            vec![
                 ComparedBenchMetric::tps(2.5),
                 ComparedBenchMetric::cpu(3.0),
                 ComparedBenchMetric::p50(),
-                ComparedBenchMetric::p99(p99),
-            ],
+                ComparedBenchMetric::p99((text == "64x1").then_some(4.0)),
+            ]
+        } else {
+            vec![
+                ComparedBenchMetric::tps(0.97),
+                ComparedBenchMetric::p99(None),
+            ]
+        };
+        lines.extend(bench.pairs(
+            &format!("send {text}"),
+            [&other, &ours],
+            &|servers| sends(servers, connections, window),
+            &metrics,
         )?);
     }
     Ok(lines)
+}
+
+/// The row `tail-latency`. The rate that upstream sustains is that of its closed loop 64x1.
+pub(super) fn tail_latency(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
+    let start = |side| bench.start(side, BenchDeploymentMode::Alone, ASYNC);
+    let original = start(BrokerImplementation::Original)?;
+    let saturate = || {
+        load::run(&BenchWorkload {
+            duration: Duration::from_secs_f64(WARMING_RUN),
+            ..sends(&original, 64, 1)
+        })
+    };
+    bench.warm(saturate)?;
+    let runs = (0..bench.args.pairs).map(|_| Ok(saturate()?.messages_per_second));
+    let rate = (0.8 * median(runs.collect::<Result<Vec<f64>>>()?.into_iter())).round();
+    bench.pairs(
+        &format!("open loop {rate}/s on 64 connections"),
+        [&original, &start(BrokerImplementation::Ours)?],
+        &|servers| BenchWorkload {
+            requests_per_second: Some(rate),
+            ..sends(servers, 64, 64)
+        },
+        &[
+            ComparedBenchMetric::p50(),
+            ComparedBenchMetric::p99(Some(4.0)),
+        ],
+    )
 }
 
 /// The row `transactions`: sends half messages and commits each of them, and waits for both
@@ -395,7 +430,7 @@ fn popping(
         sides,
         &|servers| {
             run.set(run.get() + 1);
-            make_group(servers, &group(), POPPED)
+            make_group(servers, &group(), POPPED, 4)
         },
         &|servers| BenchWorkload {
             kind: BenchWorkloadKind::Pop {
@@ -412,12 +447,17 @@ fn popping(
 }
 
 /// Creates a group that reads the four queues of a topic from their beginning.
-pub(super) fn make_group(servers: &BenchCluster, group: &str, topic: &str) -> Result<()> {
+pub(super) fn make_group(
+    servers: &BenchCluster,
+    group: &str,
+    topic: &str,
+    queues: u32,
+) -> Result<()> {
     with_admin(servers, async |admin, broker| {
         let config = SubscriptionGroupConfig::new(group);
         let made = admin.create_subscription_group(broker, &config).await;
         made.context("creating a group")?;
-        for queue in 0..4 {
+        for queue in 0..i32::try_from(queues)? {
             let begin = admin.update_consumer_offset(broker, group, topic, queue, 0);
             begin.await.context("committing an offset")?;
         }

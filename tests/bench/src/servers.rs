@@ -64,6 +64,8 @@ pub(super) enum BrokerImplementation {
     Original,
     /// Ours in another mode, for a comparison with itself.
     Baseline,
+    /// Another build of ours, from ROCKETCLUSTER_EARLIER_BIN.
+    EarlierBuild,
     Ours,
 }
 
@@ -72,7 +74,7 @@ impl BrokerImplementation {
     fn ports(self) -> (u16, u16) {
         match self {
             Self::Original => (12911, 12876),
-            Self::Baseline => (14911, 14876),
+            Self::Baseline | Self::EarlierBuild => (14911, 14876),
             Self::Ours => (13911, 13876),
         }
     }
@@ -81,7 +83,7 @@ impl BrokerImplementation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BenchDeploymentMode {
     Alone,
-    /// One broker with a port for gRPC. Upstream is version 5.3.3, whose proxy runs in the same
+    /// One broker with a port for gRPC. Upstream is version 5.5.0, whose proxy runs in the same
     /// process.
     Grpc,
     /// One broker with a certificate. Upstream encrypts with OpenSSL, which is faster than Java's
@@ -149,26 +151,44 @@ pub(super) struct BenchCluster {
 }
 
 impl BenchCluster {
-    /// Starts [`super::floor`] in the place of a broker.
-    pub(super) fn floor(dir: &Path) -> Result<Self> {
+    /// Starts [`super::floor`] in the place of each broker of this mode.
+    pub(super) fn floor(dir: &Path, mode: BenchDeploymentMode) -> Result<Self> {
         let side = BrokerImplementation::Baseline;
-        let broker = SocketAddr::from(([127, 0, 0, 1], side.ports().0));
-        fs::create_dir_all(dir)?;
-        let mut command = Command::new(std::env::current_exe()?);
-        command
-            .args(["floor", &broker.to_string()])
-            .arg(dir.join("commitlog"));
-        Ok(Self {
+        let address =
+            |n: usize| SocketAddr::from(([127, 0, 0, 1], side.ports().0 + PORT_STEP * n as u16));
+        let mut floor = Self {
             name_servers: Vec::new(),
-            brokers: vec![start_broker(&mut command, dir, &|_| listens(broker))?],
-            commands: vec![command],
-            mode: BenchDeploymentMode::Alone,
+            brokers: Vec::new(),
+            commands: Vec::new(),
+            mode,
             dir: dir.to_owned(),
             side,
-            broker,
+            broker: address(0),
             at: 0,
             started_in: Duration::ZERO,
-        })
+        };
+        // The master comes last, because it connects to the others.
+        for n in (0..mode.brokers()).rev() {
+            let (role, listen) = match (n, mode) {
+                (0, BenchDeploymentMode::Grpc) => ("grpc", floor.grpc()),
+                (0, _) => ("remoting", address(n)),
+                _ => ("replica", address(n)),
+            };
+            let home = dir.join(format!("b{n}"));
+            fs::create_dir_all(&home)?;
+            let mut command = Command::new(std::env::current_exe()?);
+            command
+                .args(["floor", &listen.to_string()])
+                .arg(home.join("commitlog"))
+                .arg(role);
+            if n == 0 {
+                command.args((1..mode.brokers()).map(|replica| address(replica).to_string()));
+            }
+            floor
+                .brokers
+                .insert(0, start_broker(&mut command, &home, &|_| listens(listen))?);
+        }
+        Ok(floor)
     }
 
     /// Process id of the broker that accepts sends.
@@ -221,9 +241,11 @@ impl BenchCluster {
     }
 
     /// Pauses or continues all processes, so that the side that is not measured uses no CPU but
-    /// stays warm. In controller mode they keep running, because a pause would cause an election.
+    /// stays warm. In controller mode and in our dledger group they keep running, because a pause
+    /// would cause an election.
     pub(super) fn freeze(&self, frozen: bool) -> Result<()> {
-        if self.mode.has_controller() {
+        let is_ours = self.side != BrokerImplementation::Original;
+        if self.mode.has_controller() || is_ours && self.mode == BenchDeploymentMode::Dledger {
             return Ok(());
         }
         let signal = if frozen { Signal::STOP } else { Signal::CONT };
@@ -560,7 +582,7 @@ pub(super) fn start_under(
     let (first, name_server_port) = side.ports();
     let jars = match side {
         BrokerImplementation::Original if mode == BenchDeploymentMode::Grpc => {
-            upstream_jars(&cache.join("original-proxy-5.3.3"), PROXY_POM)?
+            upstream_jars(&cache.join("original-proxy-5.5.0"), PROXY_POM)?
         }
         BrokerImplementation::Original
             if mode.has_controller() || mode == BenchDeploymentMode::Lite =>
@@ -579,6 +601,11 @@ pub(super) fn start_under(
     };
     let command = |name: &str, heap: &str, class: &str, dir: &Path| match side {
         BrokerImplementation::Original => java(&jars, dir, heap, None, class),
+        BrokerImplementation::EarlierBuild => {
+            let directory = std::env::var_os("ROCKETCLUSTER_EARLIER_BIN");
+            let directory = directory.context("set ROCKETCLUSTER_EARLIER_BIN to the directory with mqbroker and mqnamesrv of the other build")?;
+            Ok(Command::new(Path::new(&directory).join(name)))
+        }
         _ => rocketcluster_command(name),
     };
 

@@ -1,4 +1,4 @@
-//! The summary and the chart at the top of `docs/performance.md`. Both are generated from
+//! The summary and the charts at the top of `docs/performance.md`. They are generated from
 //! `performance.json` beside it, so their form can change without a new measurement.
 
 use std::collections::BTreeSet;
@@ -10,7 +10,8 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-/// The path of the chart, relative to the page.
+/// The paths of the charts, relative to the page.
+pub(super) const DELIVERY_CHART: &str = "images/delivery.svg";
 pub(super) const CHART: &str = "images/performance.svg";
 
 /// The last results of all scenarios.
@@ -24,6 +25,8 @@ pub(super) struct BenchScenarioResult {
     /// Date, commit and machine.
     pub(super) run: String,
     pub(super) throughput: Vec<ThroughputRatio>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) deliveries: Vec<DeliveryTime>,
     /// The rows that miss their bar.
     pub(super) missed: Vec<String>,
 }
@@ -39,6 +42,17 @@ pub(super) struct ThroughputRatio {
     pub(super) warm: bool,
 }
 
+/// A percentile of the time from a send to its delivery, as the median of all runs.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct DeliveryTime {
+    /// Offered sends a second.
+    pub(super) rate: u32,
+    pub(super) percentile: u8,
+    pub(super) upstream_ms: f64,
+    pub(super) ours_ms: f64,
+}
+
 impl SavedBenchResults {
     pub(super) fn load(page: &Path) -> Result<Self> {
         let file = page.with_extension("json");
@@ -49,12 +63,13 @@ impl SavedBenchResults {
         }
     }
 
-    /// Writes the results and their chart beside the page.
+    /// Writes the results and their charts beside the page.
     pub(super) fn save(&self, page: &Path) -> Result<()> {
         let json = serde_json::to_string_pretty(self)? + "\n";
         fs::write(page.with_extension("json"), json)?;
         let chart = page.with_file_name(CHART);
         fs::create_dir_all(chart.with_file_name(""))?;
+        fs::write(page.with_file_name(DELIVERY_CHART), self.delivery_chart())?;
         Ok(fs::write(chart, self.chart())?)
     }
 
@@ -75,8 +90,9 @@ impl SavedBenchResults {
     }
 
     pub(super) fn summary(&self) -> String {
-        let mut text =
-            format!("![Messages a second, as a multiple of Apache RocketMQ's]({CHART})\n\n");
+        let mut text = format!(
+            "![Time from send to delivery, by sends a second]({DELIVERY_CHART})\n\n![Messages a second, as a multiple of Apache RocketMQ's]({CHART})\n\n"
+        );
         for run in BTreeSet::from_iter(self.0.iter().map(|result| &result.run)) {
             let _ = writeln!(text, "- Measured on {run}.");
         }
@@ -89,6 +105,71 @@ impl SavedBenchResults {
             let _ = writeln!(text, "- Misses its bar: {row}.");
         }
         text
+    }
+
+    /// The row `pubsub`: a line for each broker and percentile, on a logarithmic scale.
+    pub(super) fn delivery_chart(&self) -> String {
+        const LEFT: f64 = 76.0;
+        const WIDTH: f64 = 520.0;
+        const BOTTOM: f64 = 290.0;
+        const HEIGHT: f64 = 230.0;
+        let rows = self.0.iter().filter(|result| result.scenario == "pubsub");
+        let times: Vec<_> = rows.flat_map(|result| &result.deliveries).collect();
+        let decades =
+            (times.iter()).flat_map(|time| [time.upstream_ms, time.ours_ms].map(f64::log10));
+        let (low, high) = decades.fold((-1, 0), |(low, high), decade| {
+            (
+                low.min(decade.floor() as i32),
+                high.max(decade.ceil() as i32),
+            )
+        });
+        let rates = BTreeSet::from_iter(times.iter().map(|time| time.rate));
+        let x = |rate| LEFT + WIDTH * f64::from(rate) / f64::from(*rates.last().unwrap_or(&1));
+        let y = |ms: f64| BOTTOM - HEIGHT * (ms.log10() - f64::from(low)) / f64::from(high - low);
+        let mut svg = r##"<svg xmlns="http://www.w3.org/2000/svg" width="760" height="340" viewBox="0 0 760 340" font-family="sans-serif" font-size="13" fill="#1f2328">
+<rect width="760" height="340" rx="6" fill="#fff"/>
+<text x="16" y="24" font-size="15" font-weight="bold">Time from send to delivery</text>
+<text x="16" y="42" fill="#59636e">50 topics, two consumer groups. Lower is better; the scale is logarithmic.</text>
+<text x="336" y="328" text-anchor="middle" fill="#59636e">sends a second</text>
+"##.to_owned();
+        for ms in (low..=high).map(|decade| 10f64.powi(decade)) {
+            let _ = writeln!(
+                svg,
+                r##"<g transform="translate({LEFT} {:.1})"><path d="M0 0H{WIDTH}" stroke="#d1d9e0"/><text x="-8" y="4" text-anchor="end">{ms} ms</text></g>"##,
+                y(ms)
+            );
+        }
+        for &rate in &rates {
+            let _ = writeln!(
+                svg,
+                r#"<text x="{:.1}" y="308" text-anchor="middle">{rate}</text>"#,
+                x(rate)
+            );
+        }
+        let lines = [(false, 99), (false, 50), (true, 99), (true, 50)];
+        for (row, (is_ours, percentile)) in (0..).zip(lines) {
+            let (name, colour) = if is_ours {
+                ("ours", "#0969da")
+            } else {
+                ("Apache", "#bc4c00")
+            };
+            let point = |time: &&DeliveryTime| {
+                let ms = if is_ours {
+                    time.ours_ms
+                } else {
+                    time.upstream_ms
+                };
+                (time.percentile == percentile).then(|| format!("{:.1},{:.1}", x(time.rate), y(ms)))
+            };
+            let points = Vec::from_iter(times.iter().filter_map(point)).join(" ");
+            let (dashes, legend) = (if percentile == 50 { "none" } else { "5" }, 70 + 22 * row);
+            let _ = writeln!(
+                svg,
+                r#"<g fill="none" stroke="{colour}" stroke-width="2" stroke-dasharray="{dashes}"><polyline points="{points}"/><path d="M616 {legend}h25"/></g><text x="650" y="{}">{name}, p{percentile}</text>"#,
+                legend + 4
+            );
+        }
+        svg + "</svg>\n"
     }
 
     /// A bar for each load, with a line for its range. The background is opaque, because an image

@@ -1,9 +1,11 @@
 //! Load from clients that speak gRPC (5.x). Each connection is a client of its own. It does not use
 //! TLS, so the broker's cost is that of its own work.
 
+mod pubsub;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -51,6 +53,12 @@ enum GrpcBenchWorkloadKind {
 }
 
 pub(crate) fn run(load: &BenchWorkload, at: SocketAddr) -> Result<BenchLoadReport> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    if let Some(subscribers) = load.subscribers {
+        return runtime.block_on(pubsub::run(load, at, subscribers));
+    }
     let call = match load.kind {
         BenchWorkloadKind::Send { body_size } => GrpcBenchWorkloadKind::Send { body_size },
         BenchWorkloadKind::Pop {
@@ -62,9 +70,6 @@ pub(crate) fn run(load: &BenchWorkload, at: SocketAddr) -> Result<BenchLoadRepor
         },
         _ => bail!("the clients for gRPC only send, or pop and acknowledge"),
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
     runtime.block_on(async {
         let shared = Arc::new(SharedGrpcBenchState {
             stats: Mutex::new(LoadGeneratorStats::new()?),
@@ -75,9 +80,15 @@ pub(crate) fn run(load: &BenchWorkload, at: SocketAddr) -> Result<BenchLoadRepor
         // No client begins before all are connected: its messages would not be counted.
         let mut workers = Vec::new();
         for n in 0..load.connections {
-            let client =
-                GrpcBenchClient::connect(at, format!("bench@{}@{n}", std::process::id())).await?;
-            client.start(load, call).await.context("the settings")?;
+            let client = GrpcBenchClient::connect(at, n).await?;
+            let topics = std::slice::from_ref(&load.topic);
+            let settings = match call {
+                GrpcBenchWorkloadKind::Send { .. } => producer_settings(topics),
+                GrpcBenchWorkloadKind::Receive { .. } => {
+                    consumer_settings(client_type::SIMPLE_CONSUMER, &load.consumer_group, topics)
+                }
+            };
+            client.start(settings).await.context("the settings")?;
             for slot in 0..load.in_flight_per_connection {
                 workers.push(GrpcBenchWorker {
                     client: client.clone(),
@@ -143,7 +154,11 @@ impl GrpcBenchWorker {
         while !shared.stopped.load(Ordering::Relaxed) {
             let began = Instant::now();
             let done = match call {
-                GrpcBenchWorkloadKind::Send { .. } => self.send(number, &body).await,
+                GrpcBenchWorkloadKind::Send { .. } => {
+                    let labels = ("TagA".to_owned(), Vec::new());
+                    let sent = self.client.send(&self.topic, number, labels, body.clone());
+                    sent.await.map(|()| 1)
+                }
                 GrpcBenchWorkloadKind::Receive {
                     count,
                     acks_per_call,
@@ -166,48 +181,10 @@ impl GrpcBenchWorker {
         Ok(())
     }
 
-    async fn send(&self, number: u64, body: &Bytes) -> Result<u64> {
-        let message = Message {
-            topic: Some(Resource::named(&self.topic)),
-            system_properties: Some(SystemProperties {
-                tag: Some("TagA".into()),
-                message_id: format!("01{number:032X}"),
-                body_encoding: 1,
-                message_type: 1,
-                born_host: "bench".into(),
-                ..SystemProperties::default()
-            }),
-            body: body.clone(),
-            ..Message::default()
-        };
-        let request = SendMessageRequest {
-            messages: vec![message],
-        };
-        let responses: Vec<SendMessageResponse> = self.client.call("SendMessage", &request).await?;
-        let response = responses.first().context("no answer")?;
-        checked(response.status.as_ref())?;
-        Ok(1)
-    }
-
     /// Receives messages and acknowledges them, with all calls in flight at once.
     async fn receive(&self, count: u32, acks_per_call: usize) -> Result<u64> {
-        let request = ReceiveMessageRequest {
-            group: Some(Resource::named(&self.consumer_group)),
-            message_queue: Some(MessageQueue {
-                topic: Some(Resource::named(&self.topic)),
-                id: -1,
-                broker: Some(Broker {
-                    name: "bench".into(),
-                    ..Broker::default()
-                }),
-                ..MessageQueue::default()
-            }),
-            filter_expression: Some(all()),
-            batch_size: i32::try_from(count)?,
-            invisible_duration: Some(INVISIBLE.into()),
-            long_polling_timeout: Some(POLL.into()),
-            ..ReceiveMessageRequest::default()
-        };
+        let (group, topic) = (&self.consumer_group, &self.topic);
+        let request = receive_request(group, topic, i32::try_from(count)?);
         let responses: Vec<ReceiveMessageResponse> =
             self.client.call("ReceiveMessage", &request).await?;
         if let Some(status) = responses
@@ -216,34 +193,70 @@ impl GrpcBenchWorker {
         {
             checked(Some(status))?;
         }
-        let entries = responses.into_iter().filter_map(|response| {
-            let system = response.message?.system_properties?;
-            Some(AckMessageEntry {
-                message_id: system.message_id,
-                receipt_handle: system.receipt_handle?,
-                lite_topic: None,
-            })
-        });
-        let entries: Vec<AckMessageEntry> = entries.collect();
+        let messages = responses.into_iter().filter_map(|one| one.message);
+        let entries: Vec<AckMessageEntry> = messages.filter_map(ack_entry).collect();
         let calls = entries
             .chunks(acks_per_call)
-            .map(|some| self.acknowledge(some));
+            .map(|some| self.client.acknowledge(group, topic, some));
         futures::future::try_join_all(calls).await?;
         Ok(entries.len() as u64)
     }
+}
 
-    async fn acknowledge(&self, entries: &[AckMessageEntry]) -> Result<()> {
-        let request = AckMessageRequest {
-            group: Some(Resource::named(&self.consumer_group)),
-            topic: Some(Resource::named(&self.topic)),
-            entries: entries.to_vec(),
-        };
-        let responses: Vec<AckMessageResponse> = self.client.call("AckMessage", &request).await?;
-        checked(
-            responses
-                .first()
-                .and_then(|response| response.status.as_ref()),
-        )
+fn receive_request(group: &str, topic: &str, batch_size: i32) -> ReceiveMessageRequest {
+    ReceiveMessageRequest {
+        group: Some(Resource::named(group)),
+        message_queue: Some(MessageQueue {
+            topic: Some(Resource::named(topic)),
+            id: -1,
+            broker: Some(Broker {
+                name: "bench".into(),
+                ..Broker::default()
+            }),
+            ..MessageQueue::default()
+        }),
+        filter_expression: Some(all()),
+        batch_size,
+        invisible_duration: Some(INVISIBLE.into()),
+        long_polling_timeout: Some(POLL.into()),
+        ..ReceiveMessageRequest::default()
+    }
+}
+
+fn ack_entry(message: Message) -> Option<AckMessageEntry> {
+    let system = message.system_properties?;
+    Some(AckMessageEntry {
+        message_id: system.message_id,
+        receipt_handle: system.receipt_handle?,
+        lite_topic: None,
+    })
+}
+
+fn producer_settings(topics: &[String]) -> Settings {
+    Settings {
+        client_type: Some(client_type::PRODUCER),
+        publishing: Some(Publishing {
+            topics: topics.iter().map(Resource::named).collect(),
+            ..Publishing::default()
+        }),
+        ..Settings::default()
+    }
+}
+
+fn consumer_settings(client_type: i32, group: &str, topics: &[String]) -> Settings {
+    let entry = |topic: &String| SubscriptionEntry {
+        topic: Some(Resource::named(topic)),
+        expression: Some(all()),
+    };
+    Settings {
+        client_type: Some(client_type),
+        subscription: Some(Subscription {
+            group: Some(Resource::named(group)),
+            subscriptions: topics.iter().map(entry).collect(),
+            long_polling_timeout: Some(POLL.into()),
+            ..Subscription::default()
+        }),
+        ..Settings::default()
     }
 }
 
@@ -273,7 +286,7 @@ struct GrpcBenchClient {
 }
 
 impl GrpcBenchClient {
-    async fn connect(at: SocketAddr, id: String) -> Result<Self> {
+    async fn connect(at: SocketAddr, number: usize) -> Result<Self> {
         let stream = TcpStream::connect(at)
             .await
             .with_context(|| format!("connecting to {at}"))?;
@@ -286,17 +299,27 @@ impl GrpcBenchClient {
         tokio::spawn(connection);
         Ok(Self {
             requests,
-            id: id.into(),
+            id: format!("bench@{}@{number}", std::process::id()).into(),
         })
     }
 
+    /// With the headers of Java's client.
     fn request(&self, method: &str) -> Result<http::Request<()>> {
+        static CALLS: AtomicU64 = AtomicU64::new(0);
+        let call = CALLS.fetch_add(1, Ordering::Relaxed);
         let uri = format!("http://bench/apache.rocketmq.v2.MessagingService/{method}");
         let request = http::Request::post(uri)
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .header("grpc-timeout", "30S")
             .header("x-mq-client-id", &*self.id)
+            .header(
+                "x-mq-request-id",
+                format!("00000000-0000-4000-8000-{call:012x}"),
+            )
+            .header("x-mq-date-time", "20270101T000000Z")
+            .header("x-mq-namespace", "")
+            .header("x-mq-protocol", "v2")
             .header("x-mq-language", "JAVA")
             .header("x-mq-client-version", "5.2.2");
         Ok(request.body(())?)
@@ -330,33 +353,52 @@ impl GrpcBenchClient {
         }
     }
 
+    async fn send(
+        &self,
+        topic: &str,
+        number: u64,
+        (tag, keys): (String, Vec<String>),
+        body: Bytes,
+    ) -> Result<()> {
+        let message = Message {
+            topic: Some(Resource::named(topic)),
+            system_properties: Some(SystemProperties {
+                tag: Some(tag),
+                keys,
+                message_id: format!("01{number:032X}"),
+                body_encoding: 1,
+                message_type: 1,
+                born_host: "bench".into(),
+                ..SystemProperties::default()
+            }),
+            body,
+            ..Message::default()
+        };
+        let request = SendMessageRequest {
+            messages: vec![message],
+        };
+        let responses: Vec<SendMessageResponse> = self.call("SendMessage", &request).await?;
+        checked(responses.first().and_then(|first| first.status.as_ref()))
+    }
+
+    async fn acknowledge(
+        &self,
+        group: &str,
+        topic: &str,
+        entries: &[AckMessageEntry],
+    ) -> Result<()> {
+        let request = AckMessageRequest {
+            group: Some(Resource::named(group)),
+            topic: Some(Resource::named(topic)),
+            entries: entries.to_vec(),
+        };
+        let responses: Vec<AckMessageResponse> = self.call("AckMessage", &request).await?;
+        checked(responses.first().and_then(|first| first.status.as_ref()))
+    }
+
     /// Reports the settings, and leaves the stream for commands open. Upstream's proxy wants this
     /// before anything else.
-    async fn start(&self, load: &BenchWorkload, call: GrpcBenchWorkloadKind) -> Result<()> {
-        let topic = || Some(Resource::named(&load.topic));
-        let settings = match call {
-            GrpcBenchWorkloadKind::Send { .. } => Settings {
-                client_type: Some(client_type::PRODUCER),
-                publishing: Some(Publishing {
-                    topics: topic().into_iter().collect(),
-                    ..Publishing::default()
-                }),
-                ..Settings::default()
-            },
-            GrpcBenchWorkloadKind::Receive { .. } => Settings {
-                client_type: Some(client_type::SIMPLE_CONSUMER),
-                subscription: Some(Subscription {
-                    group: Some(Resource::named(&load.consumer_group)),
-                    subscriptions: vec![SubscriptionEntry {
-                        topic: topic(),
-                        expression: Some(all()),
-                    }],
-                    long_polling_timeout: Some(POLL.into()),
-                    ..Subscription::default()
-                }),
-                ..Settings::default()
-            },
-        };
+    async fn start(&self, settings: Settings) -> Result<()> {
         let report = TelemetryCommand {
             settings: Some(settings),
             ..TelemetryCommand::default()

@@ -14,7 +14,7 @@ use rustix::event::epoll;
 
 use super::{
     BenchLoadReport, BenchWorkload, BenchWorkloadKind, DRAIN, LoadGeneratorStats, NO_MATCH,
-    QUEUE_END, READ_BUFFER, TICK, cpu_of, pace, report, timespec, unix_ms,
+    QUEUE_END, READ_BUFFER, SendSchedule, TICK, cpu_of, pace, report, timespec, unix_ms,
 };
 use crate::frames::{BenchResponseView, write_request};
 use crate::process;
@@ -34,15 +34,175 @@ impl BenchSubscribers {
     pub fn topic_names(&self, load: &BenchWorkload) -> Vec<String> {
         Vec::from_iter((0..self.topics).map(|number| format!("{}{number}", load.topic)))
     }
+
+    /// The names of its consumer groups.
+    pub fn group_names(&self, load: &BenchWorkload) -> Vec<String> {
+        let prefix = &load.consumer_group;
+        Vec::from_iter((0..self.consumer_groups).map(|number| format!("{prefix}{number}")))
+    }
 }
 
 /// Commit the offset, wait for messages, and use the subscription of the request.
 const PULL_FLAGS: u32 = 7;
 const LONG_POLL_MS: u32 = 15_000;
-/// Where the body of a record with IPv4 hosts begins. It starts with the time at which its send was
-/// due, in microseconds since the start of the load.
+/// Where the body of a record with IPv4 hosts begins.
 const BODY_POSITION: usize = 88;
-const TIMESTAMP_BYTES: usize = 8;
+
+/// Where a message goes, and what it carries besides its body.
+pub(super) struct PubSubMessage {
+    pub(super) topic: usize,
+    queue: u64,
+    pub(super) key: u64,
+    pub(super) tag: u32,
+}
+
+impl PubSubMessage {
+    pub(super) fn new(number: u32, topics: usize, queues: u32) -> Self {
+        // The finalizer of SplitMix64 spreads consecutive numbers.
+        let random = [0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb_u64]
+            .into_iter()
+            .fold(u64::from(number), |x, factor| {
+                (x ^ x >> 29).wrapping_mul(factor)
+            });
+        Self {
+            topic: (random >> 16) as usize % topics,
+            queue: (random >> 48) % u64::from(queues),
+            key: random >> 44,
+            tag: number % 3,
+        }
+    }
+}
+
+/// The sends and deliveries of a load, over either protocol.
+pub(super) struct PubSubStats {
+    /// Tells its messages from those that an earlier load has left behind.
+    run_id: [u8; 8],
+    consumer_groups: i64,
+    sends: LoadGeneratorStats,
+    deliveries: LoadGeneratorStats,
+    /// Requests other than polls that have no response yet.
+    pub(super) unanswered: usize,
+    /// Deliveries that are still expected.
+    undelivered: i64,
+}
+
+/// The time and the CPU seconds of generator and brokers when a measurement began.
+pub(super) struct MeasurementStart(Instant, f64, Option<f64>);
+
+impl MeasurementStart {
+    fn now(load: &BenchWorkload) -> Result<Self> {
+        let own = process::cpu_seconds(std::process::id())?;
+        Ok(Self(Instant::now(), own, cpu_of(&load.broker_pids)?))
+    }
+}
+
+impl PubSubStats {
+    pub(super) fn new(subscribers: BenchSubscribers) -> Result<Self> {
+        Ok(Self {
+            run_id: unix_ms().to_be_bytes(),
+            consumer_groups: subscribers.consumer_groups.into(),
+            sends: LoadGeneratorStats::new()?,
+            deliveries: LoadGeneratorStats::new()?,
+            unanswered: 0,
+            undelivered: 0,
+        })
+    }
+
+    /// The body of a send that is due at this time since the start of the load.
+    pub(super) fn timed_body(&self, size: usize, due: Duration) -> Vec<u8> {
+        let mut body = [self.run_id, (due.as_micros() as u64).to_be_bytes()].concat();
+        body.resize(size.max(body.len()), b'x');
+        body
+    }
+
+    pub(super) fn sent(&mut self, due: Instant) {
+        self.unanswered += 1;
+        self.undelivered += self.consumer_groups;
+        let late = due.elapsed().as_micros() as u64;
+        (self.sends.send_schedule_delay).saturating_record(late.max(1));
+    }
+
+    /// A send has its response.
+    pub(super) fn acknowledged(&mut self, latency: Duration, result: Result<()>) {
+        self.unanswered -= 1;
+        if result.is_err() {
+            self.undelivered -= self.consumer_groups;
+        }
+        self.sends
+            .add(result.map(|()| 1), latency.as_micros() as u64);
+    }
+
+    /// Another request has its response.
+    pub(super) fn answered(&mut self, result: Result<()>) {
+        self.unanswered -= 1;
+        if let Err(error) = result {
+            self.sends.add(Err(error), 0);
+        }
+    }
+
+    /// A [`Self::timed_body`] has arrived at this time since the start of the load.
+    pub(super) fn delivered(&mut self, at: Duration, body: &[u8]) {
+        let Some(due) = body
+            .strip_prefix(&self.run_id)
+            .and_then(<[u8]>::first_chunk)
+        else {
+            return;
+        };
+        let micros = (at.as_micros() as u64).saturating_sub(u64::from_be_bytes(*due));
+        self.deliveries.add(Ok(1), micros);
+        self.undelivered -= 1;
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.unanswered == 0 && self.undelivered == 0
+    }
+
+    /// Ends the warm-up. Its failures still count.
+    pub(super) fn begin(&mut self, load: &BenchWorkload) -> Result<MeasurementStart> {
+        self.sends = LoadGeneratorStats {
+            failures: self.sends.failures,
+            first_failure: self.sends.first_failure.take(),
+            ..LoadGeneratorStats::new()?
+        };
+        self.deliveries = LoadGeneratorStats::new()?;
+        MeasurementStart::now(load)
+    }
+
+    pub(super) fn report(
+        &self,
+        load: &BenchWorkload,
+        MeasurementStart(from, own_before, before): MeasurementStart,
+    ) -> Result<BenchLoadReport> {
+        let MeasurementStart(until, own_after, after) = MeasurementStart::now(load)?;
+        let broker_cpu = after.zip(before).map(|(after, before)| after - before);
+        let ms = |quantile| self.deliveries.latency.value_at_quantile(quantile) as f64 / 1000.0;
+        Ok(BenchLoadReport {
+            delivery_p50_ms: Some(ms(0.5)),
+            delivery_p99_ms: Some(ms(0.99)),
+            ..report(
+                load,
+                until - from,
+                own_after - own_before,
+                broker_cpu,
+                &self.sends,
+            )
+        })
+    }
+
+    /// Completes a report when nothing more is waited for. What is still missing is a failure.
+    pub(super) fn with_failures(&mut self, report: BenchLoadReport) -> BenchLoadReport {
+        if !self.is_idle() {
+            let (responses, deliveries) = (self.unanswered, self.undelivered);
+            let missing = anyhow!("{responses} responses and {deliveries} deliveries are missing");
+            self.sends.add(Err(missing), 0);
+        }
+        BenchLoadReport {
+            failures: self.sends.failures,
+            first_failure: self.sends.first_failure.take(),
+            ..report
+        }
+    }
+}
 
 struct PubSubConnection {
     socket: NonBlockingSocket,
@@ -63,68 +223,36 @@ struct Subscription {
 
 struct PubSubGenerator<'a> {
     load: &'a BenchWorkload,
-    consumer_groups: u32,
     topics: Vec<String>,
     epoll: OwnedFd,
     /// Those of producers, then those of consumers.
     connections: Vec<PubSubConnection>,
     subscriptions: Vec<Subscription>,
-    body: Vec<u8>,
+    body_size: usize,
     began: Instant,
+    /// Set if there is a rate.
+    schedule: Option<SendSchedule>,
     sent: u32,
     /// When each send without a response was due, by its number.
     in_flight: HashMap<u32, Instant>,
-    /// Deliveries that are still expected.
-    undelivered: i64,
-    sends: LoadGeneratorStats,
-    deliveries: LoadGeneratorStats,
+    stats: PubSubStats,
 }
 
 pub(super) fn run(load: &BenchWorkload, subscribers: BenchSubscribers) -> Result<BenchLoadReport> {
     let mut generator = PubSubGenerator::subscribe(load, subscribers)?;
-    generator.began = Instant::now();
-    let timer = (load
-        .requests_per_second
-        .map(|rate| pace(&generator.epoll, rate)))
-    .transpose()?;
+    let timer;
+    (generator.schedule, timer) = pace(&generator.epoll, load)?.unzip();
     generator.run_for(load.warmup, None, timer.as_ref())?;
-    let warmup = std::mem::replace(&mut generator.sends, LoadGeneratorStats::new()?);
-    ensure!(warmup.failures == 0, "{:?}", warmup.first_failure);
-    generator.deliveries = LoadGeneratorStats::new()?;
-
-    let cpu = || {
-        anyhow::Ok((
-            process::cpu_seconds(std::process::id())?,
-            cpu_of(&load.broker_pids)?,
-        ))
-    };
-    let (from, before) = (Instant::now(), cpu()?);
+    let start = generator.stats.begin(load)?;
     generator.run_for(load.duration, load.message_limit, timer.as_ref())?;
-    let (elapsed, after) = (from.elapsed(), cpu()?);
-    let broker_cpu = after.1.zip(before.1).map(|(after, before)| after - before);
-    let mut measured = report(
-        load,
-        elapsed,
-        after.0 - before.0,
-        broker_cpu,
-        &generator.sends,
-    );
-    let ms = |quantile| generator.deliveries.latency.value_at_quantile(quantile) as f64 / 1000.0;
-    (measured.delivery_p50_ms, measured.delivery_p99_ms) = (Some(ms(0.5)), Some(ms(0.99)));
+    let report = generator.stats.report(load, start)?;
 
     drop(timer);
     let end = Instant::now() + DRAIN;
-    while !generator.is_idle() && Instant::now() < end {
+    while !generator.stats.is_idle() && Instant::now() < end {
         generator.poll(end.saturating_duration_since(Instant::now()), None)?;
     }
-    if !generator.is_idle() {
-        let (sends, deliveries) = (generator.in_flight.len(), generator.undelivered);
-        let missing = anyhow!("{sends} acknowledgements and {deliveries} deliveries are missing");
-        generator.sends.add(Err(missing), 0);
-    }
-    measured.failures = generator.sends.failures;
-    measured.first_failure = generator.sends.first_failure;
-    Ok(measured)
+    Ok(generator.stats.with_failures(report))
 }
 
 impl<'a> PubSubGenerator<'a> {
@@ -135,18 +263,16 @@ impl<'a> PubSubGenerator<'a> {
         };
         let mut generator = Self {
             load,
-            consumer_groups: subscribers.consumer_groups,
             topics: subscribers.topic_names(load),
             epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
             connections: Vec::new(),
             subscriptions: Vec::new(),
-            body: vec![b'x'; body_size.max(TIMESTAMP_BYTES)],
+            body_size,
+            schedule: None,
             began: Instant::now(),
             sent: 0,
             in_flight: HashMap::new(),
-            undelivered: 0,
-            sends: LoadGeneratorStats::new()?,
-            deliveries: LoadGeneratorStats::new()?,
+            stats: PubSubStats::new(subscribers)?,
         };
         for index in 0..load.connections + subscribers.connections {
             let socket = NonBlockingSocket::connect(load.broker, None)?;
@@ -196,10 +322,6 @@ impl<'a> PubSubGenerator<'a> {
         Ok(generator)
     }
 
-    fn is_idle(&self) -> bool {
-        self.in_flight.is_empty() && self.undelivered == 0
-    }
-
     fn run_for(
         &mut self,
         time: Duration,
@@ -210,18 +332,15 @@ impl<'a> PubSubGenerator<'a> {
         let max_in_flight = self.load.connections * self.load.in_flight_per_connection;
         loop {
             let now = Instant::now();
-            if now >= end || self.sends.has_reached(message_limit) {
+            if now >= end || self.stats.sends.has_reached(message_limit) {
                 return Ok(());
             }
             while self.in_flight.len() < max_in_flight {
-                let due = match self.load.requests_per_second {
-                    Some(rate) => self.began + Duration::from_secs_f64(f64::from(self.sent) / rate),
-                    None if self.is_idle() => now,
-                    None => break,
+                let due = match &mut self.schedule {
+                    Some(schedule) => schedule.next_due(now).map(|(_, due)| due),
+                    None => self.stats.is_idle().then_some(now),
                 };
-                if due > now {
-                    break;
-                }
+                let Some(due) = due else { break };
                 self.send(due)?;
             }
             self.poll(end - now, timer)?;
@@ -231,29 +350,22 @@ impl<'a> PubSubGenerator<'a> {
     fn send(&mut self, due: Instant) -> Result<()> {
         let number = self.sent;
         self.sent += 1;
-        // The finalizer of SplitMix64 spreads consecutive numbers.
-        let random = [0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb_u64]
-            .into_iter()
-            .fold(u64::from(number), |x, factor| {
-                (x ^ x >> 29).wrapping_mul(factor)
-            });
-        let topic = &self.topics[(random >> 16) as usize % self.topics.len()];
-        let queue = (random >> 48) % u64::from(self.load.queues);
-        let (born, key, tag) = (unix_ms(), random >> 44, number % 3);
+        let PubSubMessage {
+            topic,
+            queue,
+            key,
+            tag,
+        } = PubSubMessage::new(number, self.topics.len(), self.load.queues);
+        let (topic, born) = (&self.topics[topic], unix_ms());
         let fields = format_args!(
             r#""a":"bench","b":"{topic}","c":"TBW102","d":"4","e":"{queue}","f":"0","g":"{born}","h":"0","i":"KEYS\u0001order-{key}\u0002UNIQ_KEY\u00017F000001{born:016X}{number:08X}\u0002WAIT\u0001true\u0002TAGS\u0001t{tag}","j":"0","k":"false","m":"false""#
         );
-        let micros = (due - self.began).as_micros() as u64;
-        self.body[..TIMESTAMP_BYTES].copy_from_slice(&micros.to_be_bytes());
+        let body = self.stats.timed_body(self.body_size, due - self.began);
         let index = number as usize % self.load.connections;
         let out = &mut self.connections[index].output;
-        write_request(out, SEND_MESSAGE_V2, number, fields, &self.body);
+        write_request(out, SEND_MESSAGE_V2, number, fields, &body);
         self.in_flight.insert(number, due);
-        self.undelivered += i64::from(self.consumer_groups);
-        let late = due.elapsed().as_micros() as u64;
-        self.sends
-            .send_schedule_delay
-            .saturating_record(late.max(1));
+        self.stats.sent(due);
         self.flush(index)
     }
 
@@ -294,13 +406,12 @@ impl<'a> PubSubGenerator<'a> {
 
     fn acknowledged(&mut self, response: &BenchResponseView<'_>, now: Instant) -> Result<()> {
         let due = self.in_flight.remove(&response.request_slot_index);
-        let micros = (now - due.context("a response without a send")?).as_micros() as u64;
-        if response.code == 0 {
-            self.sends.add(Ok(1), micros);
-        } else {
-            self.undelivered -= i64::from(self.consumer_groups);
-            self.sends.add(Err(anyhow!(response.remark())), micros);
-        }
+        let latency = now - due.context("a response without a send")?;
+        let result = match response.code {
+            0 => Ok(()),
+            _ => Err(anyhow!(response.remark())),
+        };
+        self.stats.acknowledged(latency, result);
         Ok(())
     }
 
@@ -317,14 +428,8 @@ impl<'a> PubSubGenerator<'a> {
             response.remark()
         );
         for record in response.each_record() {
-            let due = (record
-                .get(BODY_POSITION..)
-                .and_then(|body| body.first_chunk()))
-            .context("a message that was not sent")?;
-            let micros = (now - self.began).as_micros() as u64;
-            self.deliveries
-                .add(Ok(1), micros.saturating_sub(u64::from_be_bytes(*due)));
-            self.undelivered -= 1;
+            let body = record.get(BODY_POSITION..).unwrap_or_default();
+            self.stats.delivered(now - self.began, body);
         }
         let opaque = response.request_slot_index;
         let own =
