@@ -1,10 +1,6 @@
 //! Debug assertions that the task of a connection does not block.
 
-use std::cell::Cell;
-
-thread_local! {
-    pub(crate) static MAY_BLOCK: Cell<bool> = const { Cell::new(true) };
-}
+use crate::context::MAY_BLOCK;
 
 /// While it lives, [`debug_assert_may_block`] fails on this thread. Do not hold it across an
 /// `await`. It does nothing without debug assertions.

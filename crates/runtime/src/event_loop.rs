@@ -8,7 +8,6 @@
 //! Tasks are polled in the order in which they were woken. They use tokio's sockets and timers as
 //! usual.
 
-use std::cell::Cell;
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
@@ -18,16 +17,13 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::task::coop;
 
+use crate::context::IS_DRIVING;
+
 /// With more ready tasks than this for each driver that is awake, another one is woken. A send
 /// and the next pulls of its consumers stay below it.
 const MAX_BACKLOG_PER_DRIVER: usize = 4;
 /// Also with one worker thread, so that the simulation has drivers that overtake each other.
 const MIN_DRIVERS: usize = 2;
-
-thread_local! {
-    /// Whether a driver is polling tasks on this thread.
-    pub(crate) static IS_DRIVING: Cell<bool> = const { Cell::new(false) };
-}
 
 /// An executor within the tokio runtime on which its first task is spawned. Clones share it. It
 /// ends with the last of its clones and tasks, or with that runtime.

@@ -5,6 +5,7 @@
 //! runs on one thread and on simulated time (`docs/adr/0016-simulated-threads.md`).
 
 pub mod blocking;
+mod context;
 #[cfg(feature = "tokio")]
 pub mod event_loop;
 #[cfg(feature = "tokio")]

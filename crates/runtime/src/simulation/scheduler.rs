@@ -150,13 +150,13 @@ impl TaskContext {
     /// Only the task itself may call this.
     fn suspend(&self, progress: TaskProgress) {
         self.suspensions.update(|count| count + 1);
-        let may_block = crate::blocking::MAY_BLOCK.replace(true);
-        let is_driving = crate::event_loop::IS_DRIVING.replace(false);
+        let may_block = crate::context::MAY_BLOCK.replace(true);
+        let is_driving = crate::context::IS_DRIVING.replace(false);
         // SAFETY: a context is reached only from the body of its coroutine, or through `CURRENT`
         // while that body runs. The body has set the pointer first, and its yielder outlives it.
         unsafe { &*self.yielder.get() }.suspend(progress);
-        crate::blocking::MAY_BLOCK.set(may_block);
-        crate::event_loop::IS_DRIVING.set(is_driving);
+        crate::context::MAY_BLOCK.set(may_block);
+        crate::context::IS_DRIVING.set(is_driving);
     }
 
     /// Polls `future`, and waits for a wake-up if it is pending.
