@@ -699,7 +699,7 @@ impl<'a> PopResultBuilder<'a> {
         let outcome = {
             let mut request = self.request(topic.name(), id, from);
             request.max_bytes = self.max_bytes.saturating_sub(start);
-            (self.broker.store).get_message_in(Some(queue), &request, &mut records)
+            (self.broker.store).get_message(Some(queue), &request, &mut records)
         };
         self.records = records;
         match outcome {
@@ -945,7 +945,7 @@ fn may_match(
         filter: job.filter.as_filter(),
     };
     !matches!(
-        broker.store.get_message(&request, &mut BytesMut::new()),
+        broker.store.get_message(None, &request, &mut BytesMut::new()),
         NonBlockingGetOutcome::Done(read) if read.status == GetMessageStatus::NoMatchedMessage
             && read.next_begin_offset >= read.max_offset
     )

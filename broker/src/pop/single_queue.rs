@@ -164,7 +164,7 @@ impl SingleQueuePopContext<'_, '_> {
         let result = if self.allows_blocking_reads {
             broker.store.get_message_cold(&request, &mut found)
         } else {
-            match broker.store.get_message(&request, &mut found) {
+            match broker.store.get_message(None, &request, &mut found) {
                 NonBlockingGetOutcome::Done(result) => result,
                 NonBlockingGetOutcome::Cold => return Err(PopAttemptOutcome::Disk(queue)),
             }

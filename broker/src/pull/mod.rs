@@ -433,7 +433,7 @@ fn run(
     let result =
         match broker
             .store
-            .get_message_in(Some(&job.queue), &store_request(broker, &job), draft.out)
+            .get_message(Some(&job.queue), &store_request(broker, &job), draft.out)
         {
             NonBlockingGetOutcome::Cold => {
                 draft.discard();

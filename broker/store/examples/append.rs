@@ -80,7 +80,8 @@ fn read(store: &MessageStore) -> (usize, f64) {
             filter: MessageFilter::All,
         };
         out.clear();
-        let store::NonBlockingGetOutcome::Done(result) = store.get_message(&request, &mut out)
+        let store::NonBlockingGetOutcome::Done(result) =
+            store.get_message(None, &request, &mut out)
         else {
             break;
         };

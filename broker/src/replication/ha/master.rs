@@ -265,11 +265,11 @@ async fn run(
             std::future::poll_fn(|cx| connection.lock().poll_transfer(cx, &mut input));
         tokio::select! {
             transferred = transferred => match (transferred?, node.failover()) {
-                (HaSocketIoOutcome::Heard(0), _) => return Ok(()),
-                (HaSocketIoOutcome::Heard(n), Some(failover)) => {
+                (HaSocketIoOutcome::Received(0), _) => return Ok(()),
+                (HaSocketIoOutcome::Received(n), Some(failover)) => {
                     connection.lock().handle_member_reports(failover, &input[..n])?;
                 }
-                (HaSocketIoOutcome::Heard(n), None) => connection.lock().handle_reports(&input[..n])?,
+                (HaSocketIoOutcome::Received(n), None) => connection.lock().handle_reports(&input[..n])?,
                 (HaSocketIoOutcome::Sent, _) => {}
             },
             () = moved, if waits => {}
@@ -310,7 +310,7 @@ async fn fill_from_disk(
 
 /// What [`HaConnection::poll_transfer`] did.
 enum HaSocketIoOutcome {
-    Heard(usize),
+    Received(usize),
     Sent,
 }
 
@@ -371,7 +371,7 @@ impl HaConnection {
     ) -> Poll<io::Result<HaSocketIoOutcome>> {
         let mut read = ReadBuf::new(input);
         if let Poll::Ready(done) = Pin::new(&mut self.stream).poll_read(cx, &mut read) {
-            return Poll::Ready(done.map(|()| HaSocketIoOutcome::Heard(read.filled().len())));
+            return Poll::Ready(done.map(|()| HaSocketIoOutcome::Received(read.filled().len())));
         }
         if self.send_buffer_sent_bytes == self.send_buffer.len() {
             return Poll::Pending;

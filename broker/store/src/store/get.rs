@@ -148,18 +148,9 @@ thread_local! {
 }
 
 impl MessageStore {
-    /// Copies whole records from memory. Never reads a file.
+    /// Copies whole records from memory. Never reads a file. A caller that has the `queue` which
+    /// the request names saves a look-up; one that was deleted meanwhile is ignored.
     pub fn get_message(
-        &self,
-        request: &GetMessageRequest<'_>,
-        out: &mut BytesMut,
-    ) -> NonBlockingGetOutcome {
-        self.get_message_in(None, request, out)
-    }
-
-    /// The same without a look-up, if the caller has the `queue` that the request names. One that
-    /// was deleted meanwhile is ignored.
-    pub fn get_message_in(
         &self,
         queue: Option<&Arc<ConsumeQueue>>,
         request: &GetMessageRequest<'_>,

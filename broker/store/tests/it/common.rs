@@ -168,7 +168,7 @@ pub(crate) fn get(
     request: &GetMessageRequest<'_>,
 ) -> (GetMessageResult, Vec<u8>, bool) {
     let mut out = BytesMut::new();
-    match store.get_message(request, &mut out) {
+    match store.get_message(None, request, &mut out) {
         NonBlockingGetOutcome::Done(result) => (result, out.to_vec(), true),
         NonBlockingGetOutcome::Cold => {
             assert!(out.is_empty());
