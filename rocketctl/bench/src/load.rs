@@ -29,12 +29,10 @@ use crate::frames::{
     end_transaction,
 };
 use crate::process;
-use crate::socket::{self, NonBlockingSocket};
+use crate::socket::{self, BufferedConnection};
 
 /// Longest wait for missing responses at the end of the measurement.
 pub(crate) const DRAIN: Duration = Duration::from_secs(10);
-/// Size of a connection's read buffer; it grows to the largest response.
-const READ_BUFFER: usize = 256 * 1024;
 /// Identifies the events of the timer of an open loop. Connections are numbered from 0.
 const TICK: u64 = u64::MAX;
 /// Responses to a pull: there is no message behind the offset (PULL_NOT_FOUND), or the filter
@@ -252,14 +250,9 @@ impl BenchTemplateOrPresignedFrames {
 }
 
 struct LoadGeneratorConnection {
-    socket: NonBlockingSocket,
+    io: BufferedConnection,
     slots: Vec<BenchInFlightRequestSlot>,
     idle_slots: Vec<u32>,
-    input: Vec<u8>,
-    input_len: usize,
-    output: Vec<u8>,
-    output_written: usize,
-    wants_write: bool,
     pull_offset: u64,
 }
 
@@ -320,13 +313,7 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
     let tls = load.tls.then(socket::encrypted).transpose()?;
     let mut connections = Vec::with_capacity(load.connections);
     for n in 0..load.connections {
-        let socket = NonBlockingSocket::connect(load.broker, tls.as_ref())?;
-        epoll::add(
-            &poll,
-            socket.tcp(),
-            epoll::EventData::new_u64(n as u64),
-            epoll::EventFlags::IN,
-        )?;
+        let io = BufferedConnection::connect(load.broker, tls.as_ref(), &poll, n)?;
         let queue = n as u32 % load.queues;
         let slots = (0..load.in_flight_per_connection as u32)
             .map(|slot| {
@@ -376,14 +363,9 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
             })
             .collect::<Result<_>>()?;
         connections.push(LoadGeneratorConnection {
-            socket,
+            io,
             slots,
             idle_slots: (0..load.in_flight_per_connection as u32).rev().collect(),
-            input: vec![0; READ_BUFFER],
-            input_len: 0,
-            output: Vec::new(),
-            output_written: 0,
-            wants_write: false,
             pull_offset: 0,
         });
     }
@@ -599,7 +581,7 @@ impl LoadGenerator<'_> {
                 self.unique_key_counter,
                 link.pull_offset,
                 now_ms,
-                &mut link.output,
+                &mut link.io.output,
             );
         }
         self.flush(n)
@@ -631,7 +613,7 @@ impl LoadGenerator<'_> {
                 self.unique_key_counter,
                 link.pull_offset,
                 now_ms,
-                &mut link.output,
+                &mut link.io.output,
             );
             self.flush(n)?;
         }
@@ -640,9 +622,10 @@ impl LoadGenerator<'_> {
 
     fn serve(&mut self, n: usize, tally: &mut LoadGeneratorStats, go_on: bool) -> Result<()> {
         let link = &mut self.connections[n];
-        link.socket.read(&mut link.input, &mut link.input_len)?;
+        link.io.read()?;
         let (now, mut at) = (Instant::now(), 0);
-        while let Some((response, used)) = BenchResponseView::take(&link.input[at..link.input_len])?
+        while let Some((response, used)) =
+            BenchResponseView::take(&link.io.input[at..link.io.input_len])?
         {
             at += used;
             let Some(slot) = link.slots.get_mut(response.request_slot_index as usize) else {
@@ -659,7 +642,7 @@ impl LoadGenerator<'_> {
                         &response,
                         &self.workload.topic,
                         &self.workload.consumer_group,
-                        &mut link.output,
+                        &mut link.io.output,
                     );
                     slot.popped_and_unacked_counts = (messages, messages);
                     continue;
@@ -671,7 +654,7 @@ impl LoadGenerator<'_> {
             }
             if matches!(self.workload.kind, BenchWorkloadKind::Transactions { .. })
                 && response.code == 0
-                && end_transaction(&response, &mut link.output)
+                && end_transaction(&response, &mut link.io.output)
             {
                 continue;
             }
@@ -715,8 +698,7 @@ impl LoadGenerator<'_> {
                 tally.latency.saturating_record(micros.max(1));
             }
         }
-        link.input.copy_within(at..link.input_len, 0);
-        link.input_len -= at;
+        link.io.consume(at);
         if go_on && self.workload.requests_per_second.is_none() {
             self.refill(n, now)
         } else {
@@ -724,18 +706,8 @@ impl LoadGenerator<'_> {
         }
     }
 
-    /// Writes what the socket accepts. If something is left, epoll reports when the socket accepts
-    /// more.
     fn flush(&mut self, n: usize) -> Result<()> {
-        let link = &mut self.connections[n];
-        let blocked = link
-            .socket
-            .write(&mut link.output, &mut link.output_written)?;
-        if blocked != link.wants_write {
-            link.wants_write = blocked;
-            link.socket.set_interest(&self.epoll, n, blocked)?;
-        }
-        Ok(())
+        self.connections[n].io.flush(&self.epoll)
     }
 }
 

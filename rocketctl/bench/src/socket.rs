@@ -13,6 +13,8 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, ProtocolVersion};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Initial size of a read buffer; it grows to the largest response.
+const READ_BUFFER: usize = 256 * 1024;
 
 /// The settings of a client that accepts every certificate.
 pub(crate) fn encrypted() -> Result<Arc<ClientConfig>> {
@@ -23,14 +25,70 @@ pub(crate) fn encrypted() -> Result<Arc<ClientConfig>> {
     tls.client_config().context("a client with TLS")
 }
 
-pub(crate) struct NonBlockingSocket {
+/// A socket with its buffers, registered with an epoll instance.
+pub(crate) struct BufferedConnection {
+    socket: NonBlockingSocket,
+    epoll_data: epoll::EventData,
+    /// Its first `input_len` bytes are unhandled.
+    pub(crate) input: Vec<u8>,
+    pub(crate) input_len: usize,
+    pub(crate) output: Vec<u8>,
+    output_written: usize,
+    wants_write: bool,
+}
+
+impl BufferedConnection {
+    /// Connects, with TLS 1.3 if there are settings for it. `poll` reports input under `index`.
+    pub(crate) fn connect(
+        at: SocketAddr,
+        tls: Option<&Arc<ClientConfig>>,
+        poll: &OwnedFd,
+        index: usize,
+    ) -> Result<Self> {
+        let socket = NonBlockingSocket::connect(at, tls)?;
+        let epoll_data = epoll::EventData::new_u64(index as u64);
+        epoll::add(poll, &socket.tcp, epoll_data, epoll::EventFlags::IN)?;
+        Ok(Self {
+            socket,
+            epoll_data,
+            input: vec![0; READ_BUFFER],
+            input_len: 0,
+            output: Vec::new(),
+            output_written: 0,
+            wants_write: false,
+        })
+    }
+
+    /// Appends what has arrived to the input.
+    pub(crate) fn read(&mut self) -> Result<()> {
+        self.socket.read(&mut self.input, &mut self.input_len)
+    }
+
+    /// Removes the first `count` bytes of the input.
+    pub(crate) fn consume(&mut self, count: usize) {
+        self.input.copy_within(count..self.input_len, 0);
+        self.input_len -= count;
+    }
+
+    /// Writes what the socket accepts. If something is left, `poll` reports when it accepts more.
+    pub(crate) fn flush(&mut self, poll: &OwnedFd) -> Result<()> {
+        let is_blocked = (self.socket).write(&mut self.output, &mut self.output_written)?;
+        if std::mem::replace(&mut self.wants_write, is_blocked) != is_blocked {
+            let mut flags = epoll::EventFlags::IN;
+            flags.set(epoll::EventFlags::OUT, is_blocked);
+            epoll::modify(poll, &self.socket.tcp, self.epoll_data, flags)?;
+        }
+        Ok(())
+    }
+}
+
+struct NonBlockingSocket {
     tcp: TcpStream,
     tls: Option<Box<ClientConnection>>,
 }
 
 impl NonBlockingSocket {
-    /// Opens a connection, encrypted with TLS 1.3 if there are settings for it.
-    pub(crate) fn connect(at: SocketAddr, tls: Option<&Arc<ClientConfig>>) -> Result<Self> {
+    fn connect(at: SocketAddr, tls: Option<&Arc<ClientConfig>>) -> Result<Self> {
         let mut tcp = TcpStream::connect_timeout(&at, CONNECT_TIMEOUT)
             .with_context(|| format!("connecting to {at}"))?;
         tcp.set_nodelay(true)?;
@@ -53,25 +111,8 @@ impl NonBlockingSocket {
         Ok(Self { tcp, tls })
     }
 
-    pub(crate) fn tcp(&self) -> &TcpStream {
-        &self.tcp
-    }
-
-    /// Lets `poll` report input under this index, and also room for output if that `wants_write`.
-    pub(crate) fn set_interest(
-        &self,
-        poll: &OwnedFd,
-        index: usize,
-        wants_write: bool,
-    ) -> Result<()> {
-        let mut flags = epoll::EventFlags::IN;
-        flags.set(epoll::EventFlags::OUT, wants_write);
-        let data = epoll::EventData::new_u64(index as u64);
-        Ok(epoll::modify(poll, &self.tcp, data, flags)?)
-    }
-
     /// Reads what has arrived into `input` from `filled` on. `input` grows if it is full.
-    pub(crate) fn read(&mut self, input: &mut Vec<u8>, filled: &mut usize) -> Result<()> {
+    fn read(&mut self, input: &mut Vec<u8>, filled: &mut usize) -> Result<()> {
         let Some(tls) = &mut self.tls else {
             grow_if_full(input, *filled);
             return match done(self.tcp.read(&mut input[*filled..]))? {
@@ -98,7 +139,7 @@ impl NonBlockingSocket {
 
     /// Writes what the connection accepts of `output` from `written` on. Returns whether something
     /// is left.
-    pub(crate) fn write(&mut self, output: &mut Vec<u8>, written: &mut usize) -> Result<bool> {
+    fn write(&mut self, output: &mut Vec<u8>, written: &mut usize) -> Result<bool> {
         while *written < output.len() {
             let rest = &output[*written..];
             let sent = match &mut self.tls {

@@ -14,11 +14,11 @@ use rustix::event::epoll;
 
 use super::{
     BenchLoadReport, BenchWorkload, BenchWorkloadKind, DRAIN, LoadGeneratorStats, NO_MATCH,
-    QUEUE_END, READ_BUFFER, SendSchedule, TICK, cpu_of, pace, report, timespec, unix_ms,
+    QUEUE_END, SendSchedule, TICK, cpu_of, pace, report, timespec, unix_ms,
 };
 use crate::frames::{BenchResponseView, write_request};
 use crate::process;
-use crate::socket::NonBlockingSocket;
+use crate::socket::BufferedConnection;
 
 /// The consumers of a load. Its topics must exist, with [`BenchWorkload::queues`] queues each.
 #[derive(Clone, Copy, Debug)]
@@ -204,15 +204,6 @@ impl PubSubStats {
     }
 }
 
-struct PubSubConnection {
-    socket: NonBlockingSocket,
-    input: Vec<u8>,
-    input_len: usize,
-    output: Vec<u8>,
-    output_written: usize,
-    wants_write: bool,
-}
-
 struct Subscription {
     consumer_group: u32,
     topic: usize,
@@ -226,7 +217,7 @@ struct PubSubGenerator<'a> {
     topics: Vec<String>,
     epoll: OwnedFd,
     /// Those of producers, then those of consumers.
-    connections: Vec<PubSubConnection>,
+    connections: Vec<BufferedConnection>,
     subscriptions: Vec<Subscription>,
     body_size: usize,
     began: Instant,
@@ -275,17 +266,9 @@ impl<'a> PubSubGenerator<'a> {
             stats: PubSubStats::new(subscribers)?,
         };
         for index in 0..load.connections + subscribers.connections {
-            let socket = NonBlockingSocket::connect(load.broker, None)?;
-            let data = epoll::EventData::new_u64(index as u64);
-            epoll::add(&generator.epoll, socket.tcp(), data, epoll::EventFlags::IN)?;
-            generator.connections.push(PubSubConnection {
-                socket,
-                input: vec![0; READ_BUFFER],
-                input_len: 0,
-                output: Vec::new(),
-                output_written: 0,
-                wants_write: false,
-            });
+            let connection =
+                BufferedConnection::connect(load.broker, None, &generator.epoll, index)?;
+            generator.connections.push(connection);
         }
         for (topic, name) in generator.topics.iter().enumerate() {
             for queue in 0..load.queues {
@@ -387,8 +370,8 @@ impl<'a> PubSubGenerator<'a> {
 
     fn receive(&mut self, index: usize) -> Result<()> {
         let connection = &mut self.connections[index];
-        (connection.socket).read(&mut connection.input, &mut connection.input_len)?;
-        let (mut input, end) = (std::mem::take(&mut connection.input), connection.input_len);
+        connection.read()?;
+        let (input, end) = (std::mem::take(&mut connection.input), connection.input_len);
         let (now, mut at) = (Instant::now(), 0);
         while let Some((response, used)) = BenchResponseView::take(&input[at..end])? {
             at += used;
@@ -398,9 +381,8 @@ impl<'a> PubSubGenerator<'a> {
                 self.pulled(index, &response, now)?;
             }
         }
-        input.copy_within(at..end, 0);
-        let connection = &mut self.connections[index];
-        (connection.input, connection.input_len) = (input, end - at);
+        self.connections[index].input = input;
+        self.connections[index].consume(at);
         self.flush(index)
     }
 
@@ -454,11 +436,6 @@ impl<'a> PubSubGenerator<'a> {
     }
 
     fn flush(&mut self, index: usize) -> Result<()> {
-        let own = &mut self.connections[index];
-        let is_blocked = own.socket.write(&mut own.output, &mut own.output_written)?;
-        if std::mem::replace(&mut own.wants_write, is_blocked) != is_blocked {
-            own.socket.set_interest(&self.epoll, index, is_blocked)?;
-        }
-        Ok(())
+        self.connections[index].flush(&self.epoll)
     }
 }
