@@ -20,7 +20,7 @@ use super::{failover, lite, pubsub, scenarios};
 
 #[derive(Args, Debug)]
 pub(crate) struct BenchCompareArgs {
-    /// What to measure; `all` measures every row.
+    /// What to measure; `all` measures every row except those that need an earlier build.
     #[arg(
         long,
         value_enum,
@@ -163,8 +163,9 @@ pub(super) enum BenchScenario {
 
 impl BenchScenario {
     fn all() -> impl Iterator<Item = Self> {
+        use BenchScenario::{All, EarlierGrpc, EarlierReplicated, EarlierSend};
         let rows = Self::value_variants().iter().copied();
-        rows.filter(|row| *row != Self::All)
+        rows.filter(|row| !matches!(row, All | EarlierGrpc | EarlierReplicated | EarlierSend))
     }
 }
 
@@ -673,17 +674,22 @@ impl BenchContext<'_> {
 
     /// Puts load on upstream until it gets no faster. Returns whether it got there, and a summary.
     pub(super) fn warm(&self, run: impl Fn() -> Result<BenchLoadReport>) -> Result<(bool, String)> {
-        let mut costs = Vec::new();
+        let (mut costs, mut seconds) = (Vec::new(), 0.0);
         loop {
             // The CPU time per message is a better measure than the throughput, because other
-            // programs use the machine, too.
+            // programs use the machine, too. A cold JVM may complete no message in a run.
             let report = run()?;
-            costs.push(report.broker_cpu_us_per_message.context("no CPU time")?);
-            let seconds = costs.len() as f64 * WARMING_RUN;
+            costs.extend(report.broker_cpu_us_per_message);
+            seconds += WARMING_RUN;
             if has_stabilized(&costs) {
                 return Ok((true, format!("warm after {seconds:.0} s")));
             }
             if seconds >= self.args.warmup {
+                ensure!(
+                    !costs.is_empty(),
+                    "upstream has completed no message in {seconds:.0} s: {:?}",
+                    report.first_failure
+                );
                 return Ok((false, format!("still getting faster after {seconds:.0} s")));
             }
             self.check_space()?;

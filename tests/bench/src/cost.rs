@@ -67,8 +67,8 @@ impl PerMessageCostMetric {
             Self::Filter => 1_200.0,
             Self::Waiting => 5.0,
             Self::GrpcSend => 70_000.0,
-            Self::GrpcReceive => 36_000.0,
-            Self::GrpcAck => 95_000.0,
+            Self::GrpcReceive => 23_000.0,
+            Self::GrpcAck => 86_000.0,
             Self::Calls => 4.0,
             // None but for the threads that look around now and then.
             Self::HandOffs => 0.02,

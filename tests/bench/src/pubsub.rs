@@ -85,7 +85,7 @@ fn compare(
     };
     for &rate in rates {
         lines.extend(bench.pairs(
-            &format!("{label}, {rate}/s:"),
+            &format!("{label}, {rate}/s"),
             [other, &ours],
             &|servers| BenchWorkload {
                 grpc: is_grpc.then(|| servers.grpc()),
