@@ -73,7 +73,7 @@ impl PerMessageCostMetric {
             // None but for the threads that look around now and then.
             Self::HandOffs => 0.02,
             // Whether a second thread is woken for the two pulls depends on the scheduler.
-            Self::DeliveryCalls => 14.0,
+            Self::DeliveryCalls => 11.0,
         }
     }
 
