@@ -72,6 +72,17 @@ impl IndexHeader {
         }
     }
 
+    /// The header of the empty file that follows this one (upstream's constructor of `IndexFile`).
+    fn successor(&self) -> Self {
+        Self {
+            begin_timestamp: self.end_timestamp,
+            begin_phy_offset: self.end_phy_offset,
+            hash_slot_count: 0,
+            index_count: 1,
+            ..*self
+        }
+    }
+
     /// Upstream `IndexFile.isTimeMatched`.
     fn overlaps(&self, begin: i64, end: i64) -> bool {
         begin <= self.end_timestamp && end >= self.begin_timestamp
@@ -142,7 +153,11 @@ struct IndexFile {
 }
 
 impl IndexFile {
-    fn create(path: PathBuf, shape: IndexFileCapacity) -> Result<Self, StoreError> {
+    fn create(
+        path: PathBuf,
+        shape: IndexFileCapacity,
+        header: IndexHeader,
+    ) -> Result<Self, StoreError> {
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -151,15 +166,7 @@ impl IndexFile {
             .open(&path)
             .and_then(|f| f.set_len(shape.len()).map(|()| f))
             .map_err(|e| StoreError::io("create", &path, e))?;
-        Ok(Self::new(
-            path,
-            file,
-            shape,
-            IndexHeader {
-                index_count: 1,
-                ..IndexHeader::default()
-            },
-        ))
+        Ok(Self::new(path, file, shape, header))
     }
 
     fn new(path: PathBuf, file: File, layout: IndexFileCapacity, header: IndexHeader) -> Self {
@@ -709,8 +716,15 @@ impl IndexService {
         let active = match &mut files.active {
             Some(active) => active,
             none => {
-                let path = self.new_path(files.sealed.last());
-                none.insert(IndexFile::create(path, self.layout)?)
+                let previous = files.sealed.last();
+                let path = self.new_path(previous);
+                let header = previous.map(|file| file.header).unwrap_or_default();
+                let new = none.insert(IndexFile::create(path, self.layout, header.successor())?);
+                // After a kill, upstream indexes all records that it replays again, except those
+                // before the end in the newest header (`IndexService.buildIndex`).
+                write_all_at(&*self.disk, &new.file, &new.header.encode(), 0)
+                    .map_err(|e| StoreError::io("write", &new.path, e))?;
+                new
             }
         };
         active
@@ -1002,6 +1016,22 @@ mod tests {
         );
         index.expire(5_000).unwrap();
         assert_eq!(find(&index, "k7", 0, i64::MAX), [6700]);
+    }
+
+    #[test]
+    fn after_a_kill_the_newest_header_covers_all_full_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let index = open(dir.path(), LastShutdownForIndexRecovery::Clean);
+        for i in 1..=120 {
+            put(&index, "k", i * 100, i as i64);
+            index.catch_up().unwrap();
+            let reopened = open(dir.path(), LastShutdownForIndexRecovery::Killed);
+            if let [.., full, newest] = reopened.headers()[..] {
+                assert_eq!(newest.end_phy_offset, full.end_phy_offset, "entry {i}");
+                assert_eq!(reopened.last_phy(), Some(full.end_phy_offset as u64));
+            }
+        }
+        assert_eq!(index.headers().len(), 3);
     }
 
     #[test]
