@@ -1,8 +1,10 @@
 //! The rows in which applications send at a steady rate to many topics, while their consumers wait
 //! in long polls.
 
+use std::time::Duration;
+
 use anyhow::Result;
-use bench::load::{BenchSubscribers, BenchWorkload};
+use bench::load::{self, BenchSubscribers, BenchWorkload};
 
 use super::compare::{BenchContext, BenchResultRow, ComparedBenchMetric};
 use super::scenarios::{ASYNC, make_group, make_topic, sends};
@@ -83,14 +85,23 @@ fn compare(
         BrokerImplementation::Original => &CHART_RATES,
         _ => &RATES,
     };
+    let load = |servers: &BenchCluster, rate| BenchWorkload {
+        grpc: is_grpc.then(|| servers.grpc()),
+        ..workload(servers, Some(rate))
+    };
+    if other.side == BrokerImplementation::Original {
+        // At a fixed rate the JIT compiler takes all spare CPU time, so a cold JVM has a constant
+        // cost per message and would count as warm.
+        load::run(&BenchWorkload {
+            duration: Duration::from_secs_f64(bench.args.warmup),
+            ..load(other, rates[0])
+        })?;
+    }
     for &rate in rates {
         lines.extend(bench.pairs(
             &format!("{label}, {rate}/s"),
             [other, &ours],
-            &|servers| BenchWorkload {
-                grpc: is_grpc.then(|| servers.grpc()),
-                ..workload(servers, Some(rate))
-            },
+            &|servers| load(servers, rate),
             &ComparedBenchMetric::of_deliveries(rate, bars),
         )?);
     }
