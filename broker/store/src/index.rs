@@ -270,7 +270,7 @@ impl IndexFile {
         Ok(())
     }
 
-    /// Upstream `IndexFile.putKey`.
+    /// Upstream `IndexFile.putKey`. After an error the entry has not been added.
     fn put(
         &mut self,
         hash: i32,
@@ -278,6 +278,9 @@ impl IndexFile {
         store_timestamp: i64,
         disk: &dyn Disk,
     ) -> io::Result<()> {
+        if self.unwritten_entries.len() >= ENTRY_BUFFER {
+            self.write_entries(disk)?;
+        }
         let slot = hash as u32 % self.layout.hash_slots;
         let previous_index = self.slot(slot)?;
         let number = self.header.index_count;
@@ -304,9 +307,6 @@ impl IndexFile {
         self.header.end_phy_offset = phy_offset;
         self.header.end_timestamp = store_timestamp;
         self.has_unwritten_changes = true;
-        if self.unwritten_entries.len() >= ENTRY_BUFFER {
-            self.write_entries(disk)?;
-        }
         Ok(())
     }
 
@@ -660,6 +660,11 @@ impl IndexService {
         Some(self.last_indexed_phy_offset.load(Ordering::Acquire)).filter(|p| *p != u64::MAX)
     }
 
+    pub(crate) fn is_newest_file_empty(&self) -> bool {
+        let files = self.files.lock();
+        (files.active.as_ref()).is_some_and(|file| file.header.index_count <= 1)
+    }
+
     pub(crate) fn last_timestamp(&self) -> i64 {
         self.last_indexed_timestamp.load(Ordering::Acquire)
     }
@@ -945,6 +950,9 @@ pub(crate) fn index_dir(root: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use std::io::IoSlice;
+    use std::sync::atomic::AtomicBool;
+
     use super::*;
     use crate::clock::SystemClock;
     use crate::commit_log::record::{index_hash, java_hash};
@@ -1032,6 +1040,41 @@ mod tests {
             }
         }
         assert_eq!(index.headers().len(), 3);
+    }
+
+    #[test]
+    fn an_entry_that_meets_a_full_disk_is_added_once() {
+        struct FillingDisk(AtomicBool);
+        impl Disk for FillingDisk {
+            fn write_at(&self, file: &File, data: &[IoSlice<'_>], at: u64) -> io::Result<usize> {
+                if self.0.load(Ordering::Relaxed) {
+                    return Err(io::ErrorKind::StorageFull.into());
+                }
+                RealDisk.write_at(file, data, at)
+            }
+            fn sync_data(&self, file: &File) -> io::Result<()> {
+                RealDisk.sync_data(file)
+            }
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Arc::new(FillingDisk(AtomicBool::new(false)));
+        let index = IndexService {
+            disk: Arc::clone(&disk) as _,
+            layout: IndexFileCapacity {
+                hash_slots: 10,
+                max_entries: 100_000,
+            },
+            ..open(dir.path(), LastShutdownForIndexRecovery::Clean)
+        };
+        let count = ENTRY_BUFFER / ENTRY + 10;
+        put(&index, "k", 0, 0);
+        index.catch_up().unwrap();
+        disk.0.store(true, Ordering::Relaxed);
+        (1..count).for_each(|i| put(&index, "k", i as u64, 0));
+        index.catch_up().unwrap_err();
+        disk.0.store(false, Ordering::Relaxed);
+        index.catch_up().unwrap();
+        assert_eq!(index.headers()[0].index_count as usize - 1, count);
     }
 
     #[test]

@@ -400,6 +400,34 @@ fn keys_that_were_only_in_memory_are_indexed_again_after_a_kill() {
 }
 
 #[test]
+fn a_record_whose_keys_span_two_index_files_keeps_them_after_a_kill() {
+    for count in 1..=12 {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = small(dir.path());
+        config.spawns_background_threads = false;
+        config.max_index_num = 8;
+        let store = open_at(config.clone(), TestClock::at(START_MS));
+        let keys = Vec::from_iter((0..count).map(|n| format!("a{n} b{n} c{n}")));
+        for key in &keys {
+            let message = TestMessage {
+                body: b"x",
+                key,
+                ..Default::default()
+            };
+            append(&store, "t", 0, &[message]).unwrap();
+            store.drive_blocking();
+            store.step(StoreBackgroundTaskKind::Dispatch);
+        }
+        crash(store);
+        let store = open_at(config, TestClock::at(START_MS));
+        for key in keys.iter().flat_map(|keys| keys.split(' ')) {
+            let found = store.query("t", key, 64, 0, i64::MAX).unwrap();
+            assert_eq!(found.records.len(), 1, "{key} of {count} records");
+        }
+    }
+}
+
+#[test]
 fn files_of_others_are_left_alone() {
     let (dir, places) = filled(Shutdown::Clean);
     let root = dir.path();
