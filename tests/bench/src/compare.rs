@@ -385,6 +385,7 @@ pub(super) fn run(args: &BenchCompareArgs) -> Result<()> {
         warmed: RefCell::default(),
     };
     let run = describe_run();
+    println!("{run}");
     let mut failed = Vec::new();
     for row in rows {
         eprintln!("row {} …", name_of(row));
@@ -393,8 +394,8 @@ pub(super) fn run(args: &BenchCompareArgs) -> Result<()> {
         let _ = fs::remove_dir_all(&bench.dir);
         match lines {
             Ok(lines) => {
-                let text = format!("{run}:\n{}", bench.render(row, &lines));
-                print!("\n{text}");
+                let text = bench.render(&lines);
+                print!("\n{}:\n{text}", name_of(row));
                 if let Some(file) = &args.write {
                     write_between_marks(file, &name_of(row), &text)?;
                     update_summary(file, row, &run, lines)?;
@@ -696,17 +697,8 @@ impl BenchContext<'_> {
         }
     }
 
-    fn render(&self, row: BenchScenario, lines: &[BenchResultRow]) -> String {
-        let args = self.args;
+    fn render(&self, lines: &[BenchResultRow]) -> String {
         let mut t = String::new();
-        let _ = writeln!(
-            t,
-            "`bench compare --rows {} --pairs {} --duration {} --warmup {}`\n",
-            name_of(row),
-            args.pairs,
-            args.duration,
-            args.warmup,
-        );
         let warmed = self.warmed.take();
         if !warmed.is_empty() {
             let _ = writeln!(t, "Upstream: {}.\n", warmed.join("; "));
@@ -964,11 +956,16 @@ mod tests {
     }
 
     #[test]
-    fn every_row_has_its_place_in_the_documentation() {
+    fn the_page_has_all_rows_from_one_run() {
         let text = fs::read_to_string(page()).unwrap();
-        for row in BenchScenario::all() {
-            find_marks(&text, &name_of(row)).unwrap();
+        let results = SavedBenchResults::load(&page()).unwrap();
+        for row in BenchScenario::all().map(name_of) {
+            assert!(
+                text[find_marks(&text, &row).unwrap()].contains('|'),
+                "{row}"
+            );
         }
+        assert_eq!(results.runs().len(), 1, "{:?}", results.runs());
     }
 
     #[test]

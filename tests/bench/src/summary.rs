@@ -89,11 +89,16 @@ impl SavedBenchResults {
         all.filter(move |ratio| ratio.warm == warm)
     }
 
+    /// Date, commit and machine of the results.
+    pub(super) fn runs(&self) -> BTreeSet<&str> {
+        self.0.iter().map(|result| &*result.run).collect()
+    }
+
     pub(super) fn summary(&self) -> String {
         let mut text = format!(
             "![Time from send to delivery, by sends a second]({DELIVERY_CHART})\n\n![Messages a second, as a multiple of Apache RocketMQ's]({CHART})\n\n"
         );
-        for run in BTreeSet::from_iter(self.0.iter().map(|result| &result.run)) {
+        for run in self.runs() {
             let _ = writeln!(text, "- Measured on {run}.");
         }
         let _ = writeln!(
