@@ -995,7 +995,7 @@ mod tests {
     #[test]
     fn the_readme_quotes_ratios_against_a_warm_upstream() {
         let results = SavedBenchResults::load(&page()).unwrap();
-        let cells = ["send 16x1", "pull of 32, 4x1", "dledger 16x1"].map(|load| {
+        let cells = ["send 16x1", "pull of 32, 4x1", "SYNC_MASTER 16x1"].map(|load| {
             let ratio = results.ratios(true).find(|ratio| ratio.load == load);
             let ratio = ratio.unwrap_or_else(|| panic!("{load} must not be quoted"));
             format!(
