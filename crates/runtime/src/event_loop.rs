@@ -80,13 +80,10 @@ impl EventLoop {
         }
     }
 
-    /// Wakes another driver if one is awake. While the only awake worker is stuck in a system
-    /// call, tokio polls neither sockets nor timers, so call this regularly from another thread.
+    /// Wakes another driver. While the only awake worker is stuck in a system call, in any task,
+    /// tokio polls neither sockets nor timers, so call this regularly from another thread.
     pub fn relieve(&self) {
-        let queue = self.0.run_queue.lock();
-        if queue.notified_driver_count + queue.running_driver_count > 0 {
-            wake_driver(queue);
-        }
+        wake_driver(self.0.run_queue.lock());
     }
 
     fn start(&self, task: impl Future<Output = ()> + Send + 'static) -> Task<()> {
@@ -240,15 +237,17 @@ mod tests {
     async fn a_task_spawned_by_a_task_runs_after_those_that_were_ready_on_the_same_driver() {
         let (event_loop, (polled, order)) = (EventLoop::default(), mpsc::channel());
         let (inner, last, (done, ended)) = (event_loop.clone(), polled.clone(), oneshot::channel());
+        let (count, counted) = oneshot::channel();
         event_loop.spawn(async move {
             inner.spawn(async move {
                 last.send("spawned").unwrap();
                 done.send(()).unwrap();
             });
-            assert_eq!(awake_drivers(&inner), 1);
+            count.send(awake_drivers(&inner)).unwrap();
         });
         event_loop.spawn(async move { polled.send("ready").unwrap() });
         ended.await.unwrap();
+        assert_eq!(counted.await, Ok(1));
         assert_eq!(Vec::from_iter(order), ["ready", "spawned"]);
     }
 
@@ -268,30 +267,45 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_relieved_loop_has_timers_while_the_worker_that_polled_them_is_stuck() {
-        let (event_loop, (unblock, blocked)) = (EventLoop::default(), mpsc::channel());
-        let (done, ended) = mpsc::channel();
-        event_loop.spawn(async move {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            blocked.recv().unwrap();
-            done.send(()).unwrap();
-        });
-        event_loop.spawn(async move {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            unblock.send(()).unwrap();
-        });
-        while ended.recv_timeout(Duration::from_millis(20)).is_err() {
-            event_loop.relieve();
+        for is_stuck_in_loop in [true, false] {
+            let (event_loop, (unblock, blocked)) = (EventLoop::default(), mpsc::channel());
+            let (done, ended) = mpsc::channel();
+            let stuck = async move {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                blocked.recv().unwrap();
+                done.send(()).unwrap();
+            };
+            if is_stuck_in_loop {
+                event_loop.spawn(stuck);
+            } else {
+                tokio::spawn(stuck);
+            }
+            event_loop.spawn(async move {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                unblock.send(()).unwrap();
+            });
+            while ended.recv_timeout(Duration::from_millis(20)).is_err() {
+                event_loop.relieve();
+            }
         }
     }
 
     #[tokio::test]
-    async fn a_task_that_is_always_ready_does_not_starve_the_runtime() {
+    async fn a_task_that_is_always_ready_starves_neither_the_runtime_nor_other_tasks() {
         let event_loop = EventLoop::default();
         event_loop.spawn(std::future::poll_fn(|cx| {
             cx.waker().wake_by_ref();
             Poll::Pending
         }));
         event_loop.run(tokio::task::yield_now()).await;
+        // More than the budget of a tokio task, which is 128.
+        let mut polls = 0..1000;
+        let has_budget = std::future::poll_fn(move |cx| {
+            assert!(coop::has_budget_remaining());
+            cx.waker().wake_by_ref();
+            polls.next().map_or(Poll::Ready(()), |_| Poll::Pending)
+        });
+        event_loop.run(has_budget).await;
     }
 
     #[tokio::test]
