@@ -295,10 +295,8 @@ pub(crate) fn recover(
         index.clear(&expected.index_file_names)?;
     }
     let indexed_to = index.and_then(IndexService::last_phy);
-    let index_start = index.map_or(u64::MAX, |index| match indexed_to {
-        // The last record may have had more keys than the full file could take.
-        Some(last) if index.is_newest_file_empty() => last.max(min),
-        _ => known.for_index(indexed_to),
+    let index_start = index.map_or(u64::MAX, |index| {
+        known.for_index(indexed_to, index.is_newest_file_empty())
     });
     if let Some(own) = own
         && queue_start >= own.dispatch_synced_phy_offset

@@ -63,13 +63,15 @@ impl StoreRecoveryInputs {
     }
 
     /// `last` is the newest record in the index.
-    pub(super) fn for_index(&self, last: Option<u64>) -> u64 {
+    pub(super) fn for_index(&self, last: Option<u64>, is_newest_file_empty: bool) -> u64 {
         let start = match (last, &self.recovery_checkpoint) {
             // No record below `dispatched` had a key.
             (None, Some(own)) if own.last_indexed_phy_offset == u64::MAX => {
                 own.dispatched_phy_offset
             }
             (None, _) => self.min_phy_offset,
+            // The record may have had more keys than the full file could take.
+            (Some(last), _) if is_newest_file_empty => last,
             (Some(last), _) => match self.complete_offsets() {
                 Some(own)
                     if own.last_indexed_phy_offset != u64::MAX
@@ -208,8 +210,9 @@ mod tests {
             ("nothing known", without_own(), Some(850), 850),
             ("older than the log", without_own(), Some(20), 100),
         ] {
-            assert_eq!(known.for_index(last), start, "{case}");
+            assert_eq!(known.for_index(last, false), start, "{case}");
         }
+        assert_eq!(known().for_index(Some(850), true), 850);
     }
 
     #[test]

@@ -361,6 +361,16 @@ fn the_units_of_a_deleted_topic_are_not_taken_for_missing() {
     }
 }
 
+fn put_with_key(store: &MessageStore, key: &str) {
+    let message = TestMessage {
+        body: b"x",
+        key,
+        ..Default::default()
+    };
+    append(store, "t", 0, &[message]).unwrap();
+    store.drive_blocking();
+}
+
 #[test]
 fn keys_that_were_only_in_memory_are_indexed_again_after_a_kill() {
     let dir = tempfile::tempdir().unwrap();
@@ -376,14 +386,7 @@ fn keys_that_were_only_in_memory_are_indexed_again_after_a_kill() {
     let key = |n: usize| format!("k{}", n * n * 7919);
     let mut written = Vec::new();
     for n in 0..COUNT {
-        let key = &key(n);
-        let message = TestMessage {
-            body: b"x",
-            key,
-            ..Default::default()
-        };
-        append(&store, "t", 0, &[message]).unwrap();
-        store.drive_blocking();
+        put_with_key(&store, &key(n));
         if n == 500 {
             store.step(StoreBackgroundTaskKind::SyncQueues);
             written = index_file();
@@ -409,13 +412,7 @@ fn a_record_whose_keys_span_two_index_files_keeps_them_after_a_kill() {
         let store = open_at(config.clone(), TestClock::at(START_MS));
         let keys = Vec::from_iter((0..count).map(|n| format!("a{n} b{n} c{n}")));
         for key in &keys {
-            let message = TestMessage {
-                body: b"x",
-                key,
-                ..Default::default()
-            };
-            append(&store, "t", 0, &[message]).unwrap();
-            store.drive_blocking();
+            put_with_key(&store, key);
             store.step(StoreBackgroundTaskKind::Dispatch);
         }
         crash(store);
