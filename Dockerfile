@@ -1,8 +1,7 @@
 # syntax=docker/dockerfile:1
-# One image for each program: docker build --target mqbroker -t mqbroker . (also mqnamesrv, operator, rocketctl).
-# Each image contains only one static binary, without a shell or libc. It runs as a non-root user on a read-only root file system. Images that can run servers also have
-# an empty directory /data, so that a volume that Docker creates there belongs to their user.
-# deploy/images.sh builds the same images from this file without a Docker engine.
+# One image for each program: docker build --target mqbroker -t mqbroker .
+# The other targets are mqnamesrv, rocketctl and operator. Each has one static program, without a shell or libc,
+# and can run with a read-only root file system. deploy/images.sh builds the same images without a Docker engine.
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
@@ -11,31 +10,54 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
     target=$(uname -m)-unknown-linux-gnu && \
     RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked --target "$target" \
       -p operator -p namesrv -p broker -p rocketctl && \
-    mkdir -p /out/data && \
-    for b in operator mqnamesrv mqbroker rocketctl; do strip -o "/out/$b" "target/$target/release/$b"; done
+    deploy/image-files.sh "target/$target/release" /out
 
-FROM scratch AS operator
-COPY --from=build /out/operator /operator
+FROM scratch AS base
+LABEL org.opencontainers.image.vendor="RocketCluster" \
+      org.opencontainers.image.version="0.1.0" \
+      org.opencontainers.image.licenses="Apache-2.0"
+ENV PATH=/usr/local/bin:/bin ROCKETCLUSTER_IN_IMAGE=true
+COPY --from=build /out/etc /etc
+
+# User and home are those of Apache's image. A new named volume gets the owner of the directory that it covers.
+FROM base AS server
+COPY --from=build --chown=3000:3000 /out/home /home/rocketmq
+COPY --from=build --chown=3000:3000 /out/data /data
+ENV HOME=/home/rocketmq
+WORKDIR /home/rocketmq
+USER 3000:3000
+
+FROM server AS mqnamesrv
+LABEL org.opencontainers.image.title="mqnamesrv" \
+      org.opencontainers.image.description="A name server and controller for RocketMQ clusters"
+COPY --from=build /out/mqnamesrv /
+EXPOSE 9876 19876
+HEALTHCHECK --interval=5s --timeout=10s --start-period=2m CMD ["mqnamesrv", "--health-check"]
+ENTRYPOINT ["mqnamesrv"]
+
+FROM server AS mqbroker
+LABEL org.opencontainers.image.title="mqbroker" \
+      org.opencontainers.image.description="A broker for RocketMQ clients"
+COPY --from=build /out/mqbroker /
+EXPOSE 8081 10909 10911 10912 10913 40911
+HEALTHCHECK --interval=5s --timeout=10s --start-period=2m CMD ["mqbroker", "--health-check"]
+ENTRYPOINT ["mqbroker"]
+
+FROM base AS rocketctl
+LABEL org.opencontainers.image.title="rocketctl" \
+      org.opencontainers.image.description="Command line and console for RocketMQ clusters, and a standalone server for tests"
+COPY --from=build /out/rocketctl /
+COPY --from=build --chown=65532:65532 /out/data /data
+ENV HOME=/data ROCKETCTL_STANDALONE_DIR=/data
+USER 65532:65532
+EXPOSE 8081 8090 9876 10911
+HEALTHCHECK --interval=5s --timeout=10s --start-period=2m CMD ["rocketctl", "--health-check"]
+ENTRYPOINT ["rocketctl"]
+
+FROM base AS operator
+LABEL org.opencontainers.image.title="operator" \
+      org.opencontainers.image.description="Runs RocketMQ clusters on Kubernetes"
+COPY --from=build /out/operator /
 USER 65532:65532
 EXPOSE 8080
-ENTRYPOINT ["/operator"]
-
-FROM scratch AS mqnamesrv
-COPY --from=build /out/mqnamesrv /mqnamesrv
-COPY --from=build --chown=65532:65532 /out/data /data
-USER 65532:65532
-EXPOSE 9876 9877
-ENTRYPOINT ["/mqnamesrv"]
-
-FROM scratch AS mqbroker
-COPY --from=build /out/mqbroker /mqbroker
-COPY --from=build --chown=65532:65532 /out/data /data
-USER 65532:65532
-EXPOSE 10911 10909 10912 10913 40911
-ENTRYPOINT ["/mqbroker"]
-
-FROM scratch AS rocketctl
-COPY --from=build /out/rocketctl /rocketctl
-COPY --from=build --chown=65532:65532 /out/data /data
-USER 65532:65532
-ENTRYPOINT ["/rocketctl"]
+ENTRYPOINT ["operator"]

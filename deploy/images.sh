@@ -23,17 +23,14 @@ buildah=(buildah --storage-driver vfs --root "$T/storage" --runroot "$T/run")
 # Without root, only buildah can delete the files of the images' user.
 trap '"${buildah[@]}" rmi --all --force >/dev/null; rm -rf "$T"' EXIT
 for image in "$@"; do
-  [ -x "$bin/$image" ] || { echo "$bin/$image is missing: build it first" >&2; exit 1; }
-  ! readelf -lW "$bin/$image" | grep -q INTERP || { echo "$bin/$image is not a static binary: an empty image cannot run it" >&2; exit 1; }
-  context=$T/$image; mkdir -p "$context/data"
-  strip -o "$context/$image" "$bin/$image"
-  awk -v head="FROM scratch AS $image" '$0 == head {on = 1} on && /^$/ {exit} on {gsub("--from=build |/out/", ""); print}' Dockerfile >"$context/Dockerfile"
-  [ -s "$context/Dockerfile" ] || { echo "the Dockerfile has no target $image" >&2; exit 1; }
-  size=$(stat -c %s "$context/$image") limit=$((${MAX_MIB:-0} * 1024 * 1024))
+  context=$T/$image
+  deploy/image-files.sh "$bin" "$context" "$image"
+  size=$(stat -c %s "$context/$image/usr/local/bin/$image") limit=$((${MAX_MIB:-0} * 1024 * 1024))
   [ "$image" != rocketctl ] || limit=$((limit * 2))
   [ "$limit" = 0 ] || [ "$size" -le "$limit" ] ||
     { echo "$image has $size bytes, more than $limit" >&2; exit 1; }
-  "${buildah[@]}" bud -q --isolation chroot -t "$repository/$image:$tag" "$context" >/dev/null
+  # The OCI format has no health check.
+  "${buildah[@]}" bud -q --format docker --isolation chroot --target "$image" -t "$repository/$image:$tag" "$context" >/dev/null
   rm -f "$out/$image.tar"
   "${buildah[@]}" push -q "$repository/$image:$tag" "docker-archive:$out/$image.tar:$repository/$image:$tag"
   awk -v n="$repository/$image:$tag" -v s="$size" 'BEGIN {printf "%-44s %5.1f MiB\n", n, s / 1048576}'

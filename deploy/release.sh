@@ -6,7 +6,7 @@ The steps of a release, in their order. Only `push` and `publish` upload artifac
 
 Usage: deploy/release.sh STEP...
 
-  check      RELEASE_TAG, the workspace and the chart have the same version
+  check      RELEASE_TAG, the workspace, the chart and the images have the same version
   notes      the version's section of CHANGELOG.md
   binaries   an archive of the programs for this machine
   images     image archives for this machine's architecture (Linux)
@@ -59,6 +59,7 @@ step_check() {
   for key in version appVersion; do
     grep -qFx "$key: $version" $chart/Chart.yaml || fail "$key of the chart is not $version"
   done
+  grep -qF "image.version=\"$version\"" Dockerfile || fail "the Dockerfile's label is not $version"
   need_repository
 }
 
@@ -127,7 +128,8 @@ step_push() {
     for archive in "$dist"/images/*/"$program.tar"; do
       "${buildah[@]}" manifest add "$program" "docker-archive:$archive" >/dev/null
     done
-    "${buildah[@]}" manifest push --quiet --all "$program" "docker://$repository/$program:$version"
+    "${buildah[@]}" manifest push --quiet --all --format v2s2 "$program" \
+      "docker://$repository/$program:$version"
     digest=$(cosign triangulate --type digest "$repository/$program:$version")
     cosign sign "${signing[@]}" "$digest"
   done

@@ -86,9 +86,10 @@ jobs:
       with: {go-version: stable, cache-dependency-path: "tests/**/go.sum"}
     - uses: Swatinem/rust-cache@v2
       with: {key: static}
-    - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends valgrind strace
+    - uses: mamba-org/setup-micromamba@v2
+    - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends valgrind strace buildah
     - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-    - run: ./test.sh disk cost clients
+    - run: ./test.sh disk cost clients containers health
 
   # The Dockerfile's first stage, then the README's command for Kubernetes.
   quickstart:

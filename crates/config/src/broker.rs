@@ -99,6 +99,7 @@ keys! {
     AtStart "externalListeners" external_listeners: ExternalListeners = ExternalListeners::default(), "more ports, for clients that cannot reach the brokers' own addresses or need another TLS mode: `name=public,port=20911,grpcPort=20912,tls=enforcing;…`, see docs/grpc.md (RocketCluster's own key)";
     AtStart "useEndpointPortFromRequest" use_endpoint_port_from_request: bool = false, "for a single broker behind a published port: gRPC clients are told the host and port that they were given, instead of brokerIP1 and grpcServerPort";
     AtStart "httpPort" http_port: u16 = 10913, "port of /livez, /readyz, /startupz and /metrics; 0: none; the default port is released if another server needs it (RocketCluster's own key)";
+    AtStart "backupSidecarPort" backup_sidecar_port: u16 = 0, "HTTP port of the backup sidecar on this host, which the console and rocketctl health ask; 0: none (RocketCluster's own key)";
     Dynamic "metricsOtelCardinalityLimit" metrics_otel_cardinality_limit: i32 = 50_000 => 1..=1_000_000, "most series of one metric in /metrics; the metric rocketmq_broker_series_left_out counts the others";
     AtStart "tlsConfigFile" tls_config_file: String = String::new(), "file with the settings of TLS under upstream's names (tls.server.mode and others); empty: /etc/rocketmq/tls.properties if it exists (RocketCluster's own key)";
     AtStart "useTLS" use_tls: bool = false, "use TLS for connections to name servers and other brokers, like tls.enable=true";

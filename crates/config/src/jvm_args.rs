@@ -6,10 +6,22 @@
 //! for each argument without effect. An unknown option is still an error, because it may be a
 //! misspelled `-c`.
 
-use std::ffi::{OsStr, OsString};
-use std::path::{Path, PathBuf};
+use std::ffi::OsString;
+use std::path::PathBuf;
 
-use crate::system_properties::{self, JvmSystemProperties};
+use crate::start_command::{self, StartCommandError};
+use crate::system_properties::{self, JvmOptionsError, JvmSystemProperties};
+
+/// Why a command line cannot start a server.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CommandLineError {
+    /// It needs a shell, or is that of another program.
+    #[error(transparent)]
+    StartCommand(#[from] StartCommandError),
+    /// It has JVM options that cannot be read.
+    #[error(transparent)]
+    JvmOptions(#[from] JvmOptionsError),
+}
 
 /// The arguments for the program's own options, and warnings for the user.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -24,12 +36,32 @@ pub struct ParsedJavaLauncherArgs {
     pub is_proxy_enabled: bool,
     /// The file of that proxy, if an option names one.
     pub proxy_config: Option<PathBuf>,
-    /// Whether the line starts `mqproxy`, which has a broker only in the mode `local`.
-    pub is_mqproxy: bool,
+    /// The start script that the line names.
+    pub script: Option<&'static str>,
     /// The mode of the proxy, if an option names one.
     pub proxy_mode: Option<String>,
 }
 
+impl ParsedJavaLauncherArgs {
+    /// Checks that the line names no start script but one of `own`.
+    ///
+    /// # Errors
+    ///
+    /// [`StartCommandError::OtherProgram`].
+    pub fn expect_script(self, own: &[&str]) -> Result<Self, CommandLineError> {
+        match self.script.filter(|script| !own.contains(script)) {
+            Some(script) => Err(StartCommandError::OtherProgram { script }.into()),
+            None => Ok(self),
+        }
+    }
+}
+
+/// The words for start scripts that the entry point of Apache's image knows since 5.0.
+const SCRIPT_ALIASES: [(&str, &str); 3] = [
+    ("nameserver", "mqnamesrv"),
+    ("controller", "mqcontroller"),
+    ("broker", "mqbroker"),
+];
 /// Options that are followed by a value.
 const FILE_OPTIONS: &[&str] = &["-c", "--configFile"];
 const ADDRESS_OPTIONS: &[&str] = &["-n", "--namesrvAddr"];
@@ -49,33 +81,33 @@ const JVM_OPTION_PREFIXES: &[&str] = &["-X", "-D", "-javaagent", "-agent", "-ea"
 const JVM_FLAGS: &[&str] = &["-server", "-client"];
 const JVM_OPTIONS_WITH_VALUE: &[&str] = &["-cp", "-classpath"];
 
-/// Whether this word names the start script of the proxy.
-fn is_mqproxy(word: &OsStr) -> bool {
-    Path::new(word)
-        .file_name()
-        .is_some_and(|name| name == "mqproxy")
-}
-
 /// Splits the arguments of a command line, beginning with the program's name. `variable` reads the
 /// environment.
 ///
 /// # Errors
 ///
-/// There are JVM options that cannot be read.
+/// See [`CommandLineError`].
 pub fn read(
     words: impl IntoIterator<Item = OsString>,
     variable: impl Fn(&str) -> Option<String>,
-) -> Result<ParsedJavaLauncherArgs, system_properties::JvmOptionsError> {
-    let (properties, warnings) = JvmSystemProperties::from_environment(&variable)?;
+) -> Result<ParsedJavaLauncherArgs, CommandLineError> {
+    let (mut properties, warnings) = JvmSystemProperties::from_environment(&variable)?;
+    properties.default_directories(&variable);
     let mut line = ParsedJavaLauncherArgs {
         properties,
         warnings,
         ..ParsedJavaLauncherArgs::default()
     };
-    let mut words = words.into_iter();
+    let mut words = Vec::from_iter(words);
+    if let Some(first) = words.get_mut(1)
+        && let Some((_, script)) = SCRIPT_ALIASES.iter().find(|(alias, _)| first == alias)
+    {
+        *first = script.into();
+    }
+    let mut words = start_command::unwrap(words, &variable)?.into_iter();
     line.args.extend(words.next());
-    line.is_mqproxy = line.args.first().is_some_and(|name| is_mqproxy(name));
-    line.is_proxy_enabled = line.is_mqproxy;
+    line.script = (line.args.first()).and_then(|name| start_command::script(name));
+    line.is_proxy_enabled = line.script == Some("mqproxy");
     let mut words = words
         .flat_map(split_options)
         .map(with_two_dashes)
@@ -95,8 +127,6 @@ pub fn read(
             line.args.extend(words.next().map(unquoted));
         } else if text == "--enable-proxy" {
             line.is_proxy_enabled = true;
-        } else if !text.starts_with('-') && is_mqproxy(&word) {
-            (line.is_proxy_enabled, line.is_mqproxy) = (true, true);
         } else if is(PROXY_OPTIONS) {
             let value = words.next().unwrap_or_default();
             line.is_proxy_enabled = true;
@@ -205,31 +235,11 @@ fn path(word: OsString, variable: &impl Fn(&str) -> Option<String>) -> OsString 
         return word;
     };
     let text = text.strip_prefix("file://").unwrap_or(text);
-    let mut out = String::new();
-    let mut rest = text;
-    if let Some(home) = variable("HOME").filter(|_| text == "~" || text.starts_with("~/")) {
-        out.push_str(&home);
-        rest = &text[1..];
+    match variable("HOME").filter(|_| text == "~" || text.starts_with("~/")) {
+        Some(home) => home + &start_command::expand(&text[1..], variable),
+        None => start_command::expand(text, variable),
     }
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        let from = &rest[at + 1..];
-        let (name, after) = match from.strip_prefix('{').and_then(|f| f.split_once('}')) {
-            Some(braced) => braced,
-            None => {
-                let end = from.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-                from.split_at(end.unwrap_or(from.len()))
-            }
-        };
-        match variable(name) {
-            Some(value) => out.push_str(&value),
-            // An unknown variable is kept, so that the user sees it in the error message.
-            None => out.push_str(&rest[at..rest.len() - after.len()]),
-        }
-        rest = after;
-    }
-    out.push_str(rest);
-    out.into()
+    .into()
 }
 
 #[cfg(test)]
@@ -276,7 +286,7 @@ mod tests {
             (
                 &["sh", "mqbroker", "-n", "a:9876;b:9876", "-c", "b.conf"],
                 BOTH,
-                &["sh", "mqbroker"],
+                &[],
             ),
             (&["-n \"a:9876;b:9876\"", "-c b.conf"], BOTH, &[]),
             (&["-configFile", "b.conf"], FILE, &[]),

@@ -1,5 +1,5 @@
 //! Configuration in the forms that Apache RocketMQ's servers accept: [`properties`] files, command
-//! lines ([`jvm_args`]) and Java [`system_properties`].
+//! lines ([`start_command`], [`jvm_args`]) and Java [`system_properties`].
 //!
 //! ```
 //! use config::properties::Properties;
@@ -17,5 +17,6 @@ pub mod key;
 pub mod listeners;
 pub mod namesrv;
 pub mod properties;
+pub mod start_command;
 pub mod system_properties;
 mod upstream_defaults;

@@ -92,6 +92,15 @@ impl JvmSystemProperties {
         Ok((properties, warnings))
     }
 
+    /// Takes the directories that no property names from `variable`.
+    pub(crate) fn default_directories(&mut self, variable: impl Fn(&str) -> Option<String>) {
+        for (property, name) in OVERRIDES {
+            if let Some(directory) = variable(name).filter(|_| name.ends_with("HOME")) {
+                self.0.entry(property.to_owned()).or_insert(directory);
+            }
+        }
+    }
+
     /// Takes one JVM option. Returns whether it has a meaning here.
     pub(crate) fn add(
         &mut self,

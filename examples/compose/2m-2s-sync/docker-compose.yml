@@ -1,15 +1,22 @@
-# The mode 2m-2s-sync with docker-compose: two name servers, and two masters with a slave each. An acknowledged message is on two brokers.
+# Two name servers, and two masters with a synchronous slave each: an acknowledged message is on two brokers.
 #
-#   docker compose up -d         # the console is at http://localhost:8080/
+#   docker compose up -d --wait  # the console is at http://localhost:8080/
 #   docker compose run --rm rocketctl cluster list
 #   docker compose run --rm rocketctl send --topic hello --body world --count 3
 #   docker compose run --rm rocketctl consume --topic hello --from-first --count 3
 #   docker compose down          # -v deletes the volumes, and with them the messages
 #
-# Build the images in the repository's root directory: docker build --target mqnamesrv -t rocketcluster/mqnamesrv:dev . (also mqbroker, rocketctl). Or set IMAGES and TAG.
+# Build the images mqnamesrv, mqbroker and rocketctl in the repository's root directory, or set IMAGES and TAG:
+# docker build --target mqnamesrv -t rocketcluster/mqnamesrv:dev .
 #
-# Clients in containers join the network "rocketmq" and use namesrv-0:9876;namesrv-1:9876. Clients on a Linux host use the addresses of the containers:
-# 172.29.76.11:9876;172.29.76.12:9876. For clients on other machines, start with ADVERTISED_IP=<this host's address>, and use <this host>:9876;<this host>:9886.
+# The name servers for a client
+# - in a container of the network "rocketmq": namesrv-0:9876;namesrv-1:9876
+# - on a Linux host: 172.29.76.11:9876;172.29.76.12:9876
+# - elsewhere: HOST:9876;HOST:9886, after a start with ADVERTISED_IP set to this host's address
+
+x-after-name-servers: &after-name-servers
+  namesrv-0: {condition: service_healthy}
+  namesrv-1: {condition: service_healthy}
 
 x-namesrv: &namesrv
   image: ${IMAGES:-rocketcluster}/mqnamesrv:${TAG:-dev}
@@ -25,7 +32,7 @@ x-broker: &broker
   environment:
     # The address for clients outside this network; empty: the container's own address.
     ROCKETMQ_BROKER_IP1: ${ADVERTISED_IP:-}
-  depends_on: [namesrv-0, namesrv-1]
+  depends_on: *after-name-servers
   restart: unless-stopped
   stop_grace_period: 90s # the broker refuses sends, lets its slave copy the last messages, and flushes
   read_only: true
@@ -71,7 +78,7 @@ services:
     image: ${IMAGES:-rocketcluster}/rocketctl:${TAG:-dev}
     command: [console, "--namesrv=namesrv-0:9876;namesrv-1:9876", "--listen=0.0.0.0:8080", --allow-changes]
     ports: ["8080:8080"]
-    depends_on: [namesrv-0, namesrv-1]
+    depends_on: *after-name-servers
     restart: unless-stopped
     read_only: true
     cap_drop: [ALL]
@@ -87,6 +94,7 @@ services:
 
 networks:
   rocketmq:
+    name: rocketmq
     # Fixed addresses, because message ids contain them: a broker keeps its address when its container is created again.
     ipam: {config: [{subnet: 172.29.76.0/24}]}
 

@@ -1,0 +1,249 @@
+//! Finds the start script in a command for Apache's image, such as `sh mqbroker -c FILE` or
+//! `bash -c 'sleep 5 && ./mqbroker'`. Our images have no shell, so a command that needs one is an
+//! error.
+
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+
+/// The start scripts of Apache RocketMQ.
+const SCRIPTS: &[&str] = &[
+    "mqnamesrv",
+    "mqcontroller",
+    "mqbroker",
+    "mqproxy",
+    "mqbrokercontainer",
+    "mqadmin",
+    "mqshutdown",
+];
+const SHELLS: &[&str] = &["sh", "bash"];
+/// Commands that run their arguments.
+const WRAPPERS: &[&str] = &["nohup", "exec"];
+/// Commands around the start that a server does not need: it waits for its name servers, creates
+/// its directories, and stays in the foreground.
+const NEEDLESS: &[&str] = &["sleep", "cd", "mkdir", "set", "echo", "tail", "wait"];
+
+/// Why a command does not start a program of ours, with the remedy.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StartCommandError {
+    /// The command, or this part of it, needs a real shell.
+    #[error(
+        "cannot run `{0}`, because the image has no shell. Start only the program: set keys in a file (-c) or in variables such as ROCKETMQ_BROKER_IP1, and wait with `depends_on`. If this is a `healthcheck`, remove it: the image has its own"
+    )]
+    NeedsShell(String),
+    /// A shell script has more than one start script.
+    #[error(
+        "the command starts several programs: give each a container of its own, or use `standalone` of the image rocketctl"
+    )]
+    SeveralPrograms,
+    /// The start script is that of another program.
+    #[error("{script} is not part of this program: {}", remedy(.script))]
+    OtherProgram {
+        /// The name of the script.
+        script: &'static str,
+    },
+}
+
+fn remedy(script: &str) -> &'static str {
+    match script {
+        "mqnamesrv" | "mqcontroller" => "use the image mqnamesrv",
+        "mqbroker" => "use the image mqbroker",
+        "mqproxy" => {
+            "brokers serve gRPC themselves. Remove this service, start each broker with --enable-proxy, and publish its port 8081"
+        }
+        "mqbrokercontainer" => "run each broker in a container of the image mqbroker",
+        "mqshutdown" => "stop the container, or send SIGTERM",
+        _ => {
+            "use the image rocketctl. If this is a `healthcheck`, remove it: the image has its own"
+        }
+    }
+}
+
+fn named(word: &OsStr, names: &[&'static str]) -> Option<&'static str> {
+    let name = Path::new(word).file_name()?;
+    names.iter().copied().find(|known| name == *known)
+}
+
+/// The start script that this word names, with or without a directory.
+pub fn script(word: &OsStr) -> Option<&'static str> {
+    named(word, SCRIPTS)
+}
+
+/// Returns the command line from the start script on, if it has one after the program's name or if
+/// the program is called as a shell. Other lines are unchanged. `variable` reads the environment.
+///
+/// # Errors
+///
+/// If a shell is asked for anything but one start script.
+pub fn unwrap(
+    args: Vec<OsString>,
+    variable: &impl Fn(&str) -> Option<String>,
+) -> Result<Vec<OsString>, StartCommandError> {
+    let is = |at: usize, names| args.get(at).and_then(|word| named(word, names)).is_some();
+    if is(0, SHELLS) {
+        from_script(&args, variable)
+    } else if is(1, SHELLS) || is(1, WRAPPERS) || is(1, SCRIPTS) {
+        from_script(&args[1..], variable)
+    } else {
+        Ok(args)
+    }
+}
+
+fn from_script(
+    words: &[OsString],
+    variable: &impl Fn(&str) -> Option<String>,
+) -> Result<Vec<OsString>, StartCommandError> {
+    let needs_shell = || {
+        let command = words.join(OsStr::new(" "));
+        StartCommandError::NeedsShell(command.to_string_lossy().into_owned())
+    };
+    let (first, rest) = words.split_first().ok_or_else(needs_shell)?;
+    if script(first).is_some() {
+        return Ok(words.to_vec());
+    }
+    if named(first, SHELLS).or(named(first, WRAPPERS)).is_none() {
+        return Err(needs_shell());
+    }
+    let flags = rest
+        .iter()
+        .map_while(|word| word.to_str()?.strip_prefix('-'));
+    let has_text = flags.clone().any(|letters| letters.contains('c'));
+    match &rest[flags.count()..] {
+        [] => Err(needs_shell()),
+        [text, ..] if has_text => from_shell_text(&text.to_string_lossy(), variable),
+        command => from_script(command, variable),
+    }
+}
+
+fn from_shell_text(
+    text: &str,
+    variable: &impl Fn(&str) -> Option<String>,
+) -> Result<Vec<OsString>, StartCommandError> {
+    let needs_shell = |part: &str| StartCommandError::NeedsShell(part.trim().to_owned());
+    let (mut found, mut skipped) = (None, None);
+    for command in commands(text) {
+        let words = shlex::split(command)
+            .filter(|_| !command.contains("$(") && !command.contains('`'))
+            .ok_or_else(|| needs_shell(command))?;
+        let is_needless = |first: &String| NEEDLESS.contains(&&**first) && !command.contains('>');
+        if words.first().is_none_or(is_needless) {
+            skipped = skipped.or(words.first().map(|_| command));
+            continue;
+        }
+        // A continued line leaves an empty word.
+        let words = words.iter().filter(|word| !word.is_empty());
+        let words = Vec::from_iter(words.map(|word| expand(word, variable).into()));
+        if found.replace(from_script(&words, variable)?).is_some() {
+            return Err(StartCommandError::SeveralPrograms);
+        }
+    }
+    let found = found.ok_or_else(|| needs_shell(text))?;
+    // Unlike a server, mqadmin depends on what comes before it.
+    match skipped.filter(|_| script(&found[0]) == Some("mqadmin")) {
+        Some(command) => Err(needs_shell(command)),
+        None => Ok(found),
+    }
+}
+
+/// Splits a shell script at the operators between its commands.
+fn commands(text: &str) -> Vec<&str> {
+    let (mut commands, mut start) = (Vec::new(), 0);
+    let (mut quote, mut previous) = (None, ' ');
+    for (at, character) in text.char_indices() {
+        match (quote, character) {
+            _ if previous == '\\' => {}
+            (None, '\'' | '"') => quote = Some(character),
+            (Some(open), _) if open == character => quote = None,
+            (None, '&') if previous == '>' => {}
+            (None, ';' | '&' | '|' | '\n') => {
+                commands.push(&text[start..at]);
+                start = at + 1;
+            }
+            _ => {}
+        }
+        previous = character;
+    }
+    commands.push(&text[start..]);
+    commands
+}
+
+/// Replaces `$NAME` and `${NAME}`. An unknown variable is kept, so that the user sees it in the
+/// error message.
+pub(crate) fn expand(mut rest: &str, variable: &impl Fn(&str) -> Option<String>) -> String {
+    let mut out = String::new();
+    while let Some(at) = rest.find('$') {
+        out.push_str(&rest[..at]);
+        let from = &rest[at + 1..];
+        let (name, after) = match from.strip_prefix('{').and_then(|f| f.split_once('}')) {
+            Some(braced) => braced,
+            None => {
+                let end = from.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+                from.split_at(end.unwrap_or(from.len()))
+            }
+        };
+        match variable(name) {
+            Some(value) => out.push_str(&value),
+            None => out.push_str(&rest[at..rest.len() - after.len()]),
+        }
+        rest = after;
+    }
+    out + rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn unwrapped(line: &str) -> Result<String, StartCommandError> {
+        let words = shlex::split(line).unwrap().into_iter().map(OsString::from);
+        let variable = |name: &str| (name == "NAMES").then(|| "a:1;b:1".to_owned());
+        let words = unwrap(words.collect(), &variable)?;
+        Ok(words.join(OsStr::new(" ")).into_string().unwrap())
+    }
+
+    #[test]
+    fn the_start_script_is_found_however_it_is_called() {
+        for (line, expected) in [
+            ("program", "program"),
+            ("program -c sh", "program -c sh"),
+            ("program sh mqbroker -c b.conf", "mqbroker -c b.conf"),
+            ("program ./mqnamesrv", "./mqnamesrv"),
+            ("program nohup bash -x bin/mqbroker &", "bin/mqbroker &"),
+            ("/bin/sh mqbroker -c b.conf", "mqbroker -c b.conf"),
+            ("program sh -c 'sh mqbroker -c b'", "mqbroker -c b"),
+            (
+                "program /bin/bash -ec 'sleep 5 && cd bin; exec ./mqbroker -n $NAMES'",
+                "./mqbroker -n a:1;b:1",
+            ),
+            (
+                "sh -c 'echo \"a; b\"\nsh mqbroker \\\n -n \"a:1;b:1\" 2>&1 & tail -f log'",
+                "mqbroker -n a:1;b:1 2>&1",
+            ),
+        ] {
+            assert_eq!(unwrapped(line).unwrap(), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn the_part_that_needs_a_shell_is_named() {
+        for (line, part) in [
+            ("sh", "sh"),
+            ("program sh start.sh", "start.sh"),
+            ("sh -c 'nc -z localhost 9876'", "nc -z localhost 9876"),
+            (
+                "sh -c 'echo a=b >> b.conf && mqbroker'",
+                "echo a=b >> b.conf",
+            ),
+            ("sh -c 'export A=b; mqbroker'", "export A=b"),
+            ("sh -c 'mqbroker -n $(hostname)'", "mqbroker -n $(hostname)"),
+            ("sh -c 'sleep 1'", "sleep 1"),
+            ("sh -c 'sleep 9; sh mqadmin topicList'", "sleep 9"),
+        ] {
+            let expected = StartCommandError::NeedsShell(part.to_owned());
+            assert_eq!(unwrapped(line), Err(expected), "{line}");
+        }
+        assert_eq!(
+            unwrapped("sh -c 'sh mqnamesrv & sh mqbroker'"),
+            Err(StartCommandError::SeveralPrograms)
+        );
+    }
+}

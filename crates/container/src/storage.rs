@@ -1,0 +1,120 @@
+//! Whether a directory can be written, and whether it outlives the container.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::Access;
+use rustix::io::Errno;
+
+/// A path that this process may not write, as one line for the user.
+#[derive(Debug, thiserror::Error)]
+#[error("user {user} cannot write to {path}: {remedy}")]
+pub struct UnwritablePath {
+    user: u32,
+    path: PathBuf,
+    remedy: String,
+}
+
+/// Checks that this process may write or create `path`, without changing anything.
+///
+/// # Errors
+///
+/// If the permission is missing or the file system is read-only. Other faults show when the path is
+/// used.
+pub fn check_writable(path: &Path) -> Result<(), UnwritablePath> {
+    let path = absolute(path);
+    let Some((existing, metadata)) = path
+        .ancestors()
+        .find_map(|path| Some((path, path.metadata().ok()?)))
+    else {
+        return Ok(());
+    };
+    let user = rustix::process::getuid().as_raw();
+    let cause = format!(
+        "{} has the owner {} and the mode {:o}",
+        existing.display(),
+        metadata.uid(),
+        metadata.mode() & 0o7777
+    );
+    let access = rustix::fs::access(existing, Access::WRITE_OK);
+    let remedy = match (access, crate::is_in_image()) {
+        (Err(Errno::ROFS), true) => "it is read-only. Mount a writable volume there".to_owned(),
+        (Err(Errno::ROFS), false) => "it is read-only. Choose another directory".to_owned(),
+        (Err(Errno::ACCESS), true) => format!(
+            "{cause}. Mount a directory of the host there after `chown -R {user} DIRECTORY`, or a tmpfs with `uid={user}`. A new named volume works with the image's own user"
+        ),
+        (Err(Errno::ACCESS), false) => {
+            format!("{cause}. Change them, or choose another directory")
+        }
+        _ => return Ok(()),
+    };
+    Err(UnwritablePath { user, path, remedy })
+}
+
+/// The path from the root, for messages.
+pub fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
+}
+
+/// The mount points of a container.
+#[derive(Debug)]
+pub struct Mounts(Vec<PathBuf>);
+
+impl Mounts {
+    /// Those of this process; `None` outside of our images.
+    pub fn of_container() -> Option<Self> {
+        let table = crate::is_in_image().then(|| std::fs::read("/proc/self/mounts"))?;
+        Some(Self::parse(&String::from_utf8_lossy(&table.ok()?)))
+    }
+
+    /// `table` has the format of `fstab(5)`.
+    fn parse(table: &str) -> Self {
+        let points = table.lines().filter_map(|line| line.split(' ').nth(1));
+        let points = points.filter(|point| *point != "/");
+        Self(Vec::from_iter(
+            points.map(|point| point.replace("\\040", " ").into()),
+        ))
+    }
+
+    /// Whether `directory` is in a volume, a bind mount or a tmpfs.
+    pub fn covers(&self, directory: &Path) -> bool {
+        let directory = directory
+            .canonicalize()
+            .unwrap_or_else(|_| absolute(directory));
+        self.0.iter().any(|point| directory.starts_with(point))
+    }
+
+    /// A mount outside of `store` whose name says that it was meant for it.
+    pub fn unused_store_volume(&self, store: &Path) -> Option<&Path> {
+        let is_for_store = |point: &&Path| {
+            (point.ends_with("store") || point.ends_with("data")) && !point.starts_with(store)
+        };
+        self.0.iter().map(PathBuf::as_path).find(is_for_store)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_covered_by_a_mount_at_it_or_above_it() {
+        let mounts = Mounts::parse(
+            "overlay / overlay rw 0 0\n\
+             /dev/vda /etc/hosts ext4 rw 0 0\n\
+             /dev/vda /srv/a/logs ext4 rw 0 0\n\
+             /dev/vda /srv/my\\040disk/store ext4 rw 0 0\n",
+        );
+        for (directory, is_covered) in [
+            ("/srv/my disk/store", true),
+            ("/srv/my disk/store/commitlog", true),
+            ("/srv/my disk/store2", false),
+            ("/srv/a", false),
+        ] {
+            assert_eq!(mounts.covers(Path::new(directory)), is_covered);
+        }
+        let unused = |store| mounts.unused_store_volume(Path::new(store));
+        assert_eq!(unused("/srv/a"), Some(Path::new("/srv/my disk/store")));
+        assert_eq!(unused("/srv/my disk"), None);
+    }
+}
