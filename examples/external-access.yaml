@@ -1,4 +1,4 @@
-# Clients outside of Kubernetes (docs/operations.md). Their name server is
+# Clients outside of Kubernetes (docs/listeners.md). Their name server is
 #   kubectl get rocketcluster demo -o jsonpath='{.status.listeners[?(@.name=="external")].nameServers}'
 # Everybody who reaches the nodes can use this cluster: see security.yaml.
 apiVersion: rocketcluster.io/v1beta1

@@ -1,4 +1,4 @@
-# Broker groups with their own resources and storage (docs/operations.md).
+# Broker groups with their own resources and storage (docs/scaling.md).
 # `kubectl scale rocketcluster/demo --replicas=2` changes the pool `large`.
 apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster

@@ -42,6 +42,7 @@ install_package() {
     spring-* | alibaba-* | streams-*) with_maven "$1" frameworks ;;
     grpc-java) with_maven grpc-java-5.2.2 grpc-java ;;
     go | grpc-go) (cd "$1" && go_static build -o "$out/$1-clients" .) ;;
+    example-go) (cd grpc-go && go_static build -o "$out/$1-clients" ../../../examples/clients/go/main.go) ;;
     grpc-rust) cargo build --locked -q --manifest-path grpc-rust/Cargo.toml --target-dir "$out/grpc-rust-target" ;;
     python) with_pip "$1" rocketmq==0.4.4 --no-deps ;;
     grpc-python) with_pip "$1" rocketmq-python-client==5.1.2 --constraint grpc-python/constraints.txt ;;
@@ -51,7 +52,7 @@ install_package() {
 }
 
 [ $# -gt 0 ] || set -- java-{4.9.8,5.3.3} servers-{4.9.7,5.3.3} go python node grpc-{java,go,python,node,rust} \
-  spring-2.3.6 spring-grpc-2.3.1 spring-cloud-2023.0.3.3 alibaba-3.5.8 streams-1.1.1
+  spring-2.3.6 spring-grpc-2.3.1 spring-cloud-2023.0.3.3 alibaba-3.5.8 streams-1.1.1 example-go
 for package in "$@"; do
   if install_package "$package" >&2; then continue; fi
   [[ ${CI:-} != true && $package =~ python|node ]] || { echo "error: could not install $package" >&2; exit 1; }

@@ -4,7 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+
+use proc_macro2::TokenStream;
+use regex::Regex;
+
+use crate::layers::source::read_crate;
 
 /// Checks the text between `<!-- NAME: begin -->` and `<!-- NAME: end -->` in a page, or replaces
 /// it.
@@ -155,7 +160,7 @@ fn the_site_has_every_page_and_no_broken_link() {
                 _ => format!("{directory}/{target}"),
             };
             if target.ends_with(".png") || target.ends_with(".svg") {
-                let image = std::path::Path::new("../docs").join(target);
+                let image = Path::new("../docs").join(target);
                 assert!(image.exists(), "docs/{name}: no image {link}");
                 continue;
             }
@@ -168,6 +173,89 @@ fn the_site_has_every_page_and_no_broken_link() {
             );
         }
     }
+}
+
+/// The README, messages, alerts and comments name pages, too.
+#[test]
+fn every_page_and_section_that_is_named_outside_of_the_site_exists() {
+    let pages = pages();
+    let mention = Regex::new(r"\bdocs/([a-z0-9/-]+\.md)(?:#([a-z0-9-]+))?").unwrap();
+    let mut paths = vec![PathBuf::from("..")];
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            let skipped = ["target", "node_modules", ".git", ".venv"];
+            let entries = fs::read_dir(path).unwrap().map(Result::unwrap);
+            let entries = entries.filter(|entry| skipped.iter().all(|&s| entry.file_name() != s));
+            paths.extend(entries.map(|entry| entry.path()));
+            continue;
+        }
+        let is_text = |end: &str| ["md", "rs", "yaml", "yml", "sh", "html"].contains(&end);
+        if !(path.extension().and_then(|end| end.to_str())).is_some_and(is_text) {
+            continue;
+        }
+        for found in mention.captures_iter(&fs::read_to_string(&path).unwrap()) {
+            let exists = pages.get(&found[1]).is_some_and(|page| {
+                (found.get(2)).is_none_or(|a| anchors(page).iter().any(|own| own == a.as_str()))
+            });
+            assert!(exists, "{}: there is no {}", path.display(), &found[0]);
+        }
+    }
+}
+
+/// The modules of the operator that have reasons, besides those that name `ConditionUpdate`.
+const MODULES_WITH_REASONS: &[&str] = &[
+    "controller::topics",
+    "error",
+    "plan::refusal",
+    "plan::waiting",
+    "status",
+    "topics::tenants",
+    "upgrade_queue",
+];
+
+/// The words in those modules that only look like reasons.
+const OTHER_WORDS: &str = "True False Unknown Ki Mi Gi Allow Deny Get Pub Sub Topic Group \
+    RocketTopic RocketConsumerGroup RocketUser Reconcile Deleted Created Requested MasterResigned \
+    ImagePull Insufficient NodeNotReady";
+
+/// The types and reasons of all conditions that the operator writes.
+fn conditions_and_reasons() -> BTreeSet<String> {
+    let literal = Regex::new(r#""([A-Z][a-z][A-Za-z]*)""#).unwrap();
+    // The names of its variants are reasons.
+    let loss_effects = Regex::new(r"enum LossEffect \{([^}]*)\}").unwrap();
+    let variant = Regex::new(r"(\w+) ,").unwrap();
+    let roots = ["../operator/core/src/lib.rs", "../operator/src/lib.rs"];
+    let mut words = BTreeSet::new();
+    for module in roots.iter().flat_map(|root| read_crate(Path::new(root))) {
+        let path = module.path.join("::");
+        let code = TokenStream::from_iter(module.tokens).to_string();
+        if code.contains("ConditionUpdate")
+            || MODULES_WITH_REASONS.iter().any(|own| path.starts_with(own))
+        {
+            let variants = loss_effects.captures(&code).and_then(|body| body.get(1));
+            let variants = variant.captures_iter(variants.map_or("", |body| body.as_str()));
+            let found = literal.captures_iter(&code).chain(variants);
+            words.extend(found.map(|word| word[1].to_owned()));
+        }
+    }
+    words.retain(|word| !OTHER_WORDS.split_whitespace().any(|other| other == word));
+    words
+}
+
+#[test]
+fn troubleshooting_has_every_condition_and_reason_and_no_other() {
+    let pages = pages();
+    let first_cells = (pages["conditions.md"].lines())
+        .filter_map(|line| line.strip_prefix("| ")?.split('|').next());
+    let names = first_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
+    let documented: BTreeSet<String> = names.map(str::to_owned).collect();
+    let written = conditions_and_reasons();
+    let missing = Vec::from_iter(written.difference(&documented));
+    let surplus = Vec::from_iter(documented.difference(&written));
+    assert!(
+        missing.is_empty() && surplus.is_empty(),
+        "docs/conditions.md lacks {missing:?}, and the operator never writes {surplus:?}"
+    );
 }
 
 #[test]

@@ -63,7 +63,7 @@ pub(crate) fn run(cx: &TestContext, version: &str) {
     TRANSACTION_PRODUCER.assert_works(cx, &mut producer);
 }
 
-async fn create_topic(cluster: &Cluster, name: &str) {
+pub(crate) async fn create_topic(cluster: &Cluster, name: &str) {
     let topic = TopicConfig::new(name, QUEUES, 6);
     for broker in &cluster.brokers {
         let address = broker.address.to_string();

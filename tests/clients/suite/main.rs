@@ -21,6 +21,7 @@ mod benchmark;
 mod cluster;
 mod compatibility;
 mod context;
+mod examples;
 mod failover;
 mod migration;
 mod mqadmin;
@@ -46,6 +47,7 @@ fn main() -> ExitCode {
         java_tests(),
         grpc_tests(),
         framework_tests(),
+        example_tests(),
     ];
     runner::run(tests.into_iter().flatten().collect())
 }
@@ -143,6 +145,18 @@ fn grpc_tests() -> Vec<Test> {
         Test::new("grpc-fifo", scenarios::message_groups).needs(GRPC_AGENTS),
     ];
     tests.map(Test::only_ours).into()
+}
+
+/// The programs of the book have their clients' default timeouts.
+fn example_tests() -> Vec<Test> {
+    let tests = [
+        Test::new("example-java", examples::java).needs(["java-5.3.3"]),
+        Test::new("example-go", examples::go).needs(["example-go"]),
+        Test::new("example-python", examples::python).needs(["grpc-python"]),
+    ];
+    tests
+        .map(|test| test.only_ours().schedule(Schedule::Alone))
+        .into()
 }
 
 /// The names are `PROFILE-VERSION` of `frameworks/pom.xml`.

@@ -98,10 +98,14 @@ pub(crate) fn grpc_rust() -> Command {
 }
 
 pub(crate) fn python(package: &str) -> Command {
+    python_script(package, source_path(package).join("main.py"))
+}
+
+pub(crate) fn python_script(package: &str, script: PathBuf) -> Command {
     let mut command = Command::new("python3");
     command
         .env("PYTHONPATH", installed(&format!("{package}-clients")))
-        .arg(source_path(package).join("main.py"));
+        .arg(script);
     command
 }
 
