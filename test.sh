@@ -2,8 +2,8 @@
 # Runs the project's tests, in two tiers.
 #
 #   ./test.sh           unit, integration and simulation tests: only Rust, no root, installs nothing
-#   ./test.sh system    lints, more simulated histories, a full disk, stock clients, Kubernetes, instruction counts
-#   ./test.sh STAGE...  only these: unit, lint, seeds, disk, clients, e2e, cost
+#   ./test.sh system    lints, more simulated histories, a full disk, stock clients, Docker, Kubernetes, instruction counts
+#   ./test.sh STAGE...  only these: unit, lint, seeds, disk, clients, containers, health, e2e, cost
 #
 # The system tier installs what it needs, and lists what this machine could not run; with CI=true
 # that is a failure. Caches (cargo's target directory, Kubernetes, clients) are outside the
@@ -17,9 +17,9 @@ mkdir -p "$ROCKETCLUSTER_CACHE"
 stages=()
 for stage in "${@:-unit}"; do
   case $stage in
-    system) stages+=(lint disk clients e2e seeds cost) ;;
-    unit | lint | seeds | disk | clients | e2e | cost) stages+=("$stage") ;;
-    *) echo "unknown stage: $stage (unit, system, lint, seeds, disk, clients, e2e, cost)" >&2; exit 2 ;;
+    system) stages+=(lint disk clients containers health e2e seeds cost) ;;
+    unit | lint | seeds | disk | clients | containers | health | e2e | cost) stages+=("$stage") ;;
+    *) echo "unknown stage: $stage (unit, system, lint, seeds, disk, clients, containers, health, e2e, cost)" >&2; exit 2 ;;
   esac
 done
 use_target_dir . || exit 2
@@ -49,9 +49,12 @@ may_mount() { # prints a command prefix that allows private mounts
 # Prints why this machine cannot run a stage; nothing if it can.
 lacks() {
   local m
-  case $1 in clients | e2e | cost) [ "$(uname -s)" = Linux ] || { echo "needs Linux"; return; } ;; esac
+  case $1 in clients | containers | health | e2e | cost) [ "$(uname -s)" = Linux ] || { echo "needs Linux"; return; } ;; esac
   case $1 in
     clients | e2e) if m=$(missing java mvn go); then echo "no $m on this machine"; return; fi ;;
+    containers) if m=$(missing java mvn go python3); then echo "no $m on this machine"; else tests/containers/engine.sh lacks; fi ;;
+    health) if ! may_mount >/dev/null; then echo "may not mount a small file system here (needs root, or namespaces for users)"
+      elif ! command -v promtool apt-get >/dev/null; then echo "no promtool on this machine"; fi ;;
     cost) if m=$(missing valgrind strace) && ! may_install; then echo "no $m on this machine"; fi ;;
   esac
   if [ "$1" = e2e ] && [ -z "${E2E_KUBECONFIG:-}" ] && [ "$(id -u)" != 0 ]; then echo "needs root to start a Kubernetes here, or E2E_KUBECONFIG for an existing one"; fi
@@ -143,12 +146,23 @@ static() { # static binaries, which run in an empty image
 }
 programs() { static --profile system -p rocketctl -p broker -p namesrv -p operator -p benchmarks; }
 release_broker() { static --release -p broker; } # only the broker is counted, so only it needs the slow build
-fetched() { # fetches what the clients and e2e stages need besides our programs, unless it is in the cache
+fetched() { # fetches what the clients, containers and e2e stages need besides our programs, unless it is in the cache
   if runs clients; then tests/clients/install.sh || return; fi
+  if runs containers; then tests/containers/install.sh || return; fi
   if runs e2e; then tests/e2e/run.sh prepare; fi
 }
-client_suites() { tests/suite.sh clients >"$beside/clients.path" && tests/suite.sh upstream >"$beside/upstream.path"; }
+suites() { # builds these test suites, and notes their paths
+  local name
+  for name; do [ -s "$beside/$name.path" ] || tests/suite.sh "$name" >"$beside/$name.path" || return; done
+}
 clients() { (cd tests && UPSTREAM_SUITE=$(<"$beside/upstream.path") "$(<"$beside/clients.path")"); }
+containers() { CONTAINERS_SUITE=$(<"$beside/containers.path") tests/containers/run.sh; }
+health() { # most of the time, its tests wait for timeouts of the servers
+  local promtool
+  promtool=$(tests/alerts/run.sh --path) || return
+  # shellcheck disable=SC2046
+  (cd tests && PROMTOOL=$promtool $(may_mount) "$(<"$beside/health.path")" --test-threads 4)
+}
 cost() { # checks counts instead of times, because counts are the same on a busy machine
   if missing valgrind strace >/dev/null; then
     apt-get install -y -q valgrind strace >/dev/null || { apt-get update -q >/dev/null && apt-get install -y -q valgrind strace >/dev/null; } || return
@@ -158,7 +172,7 @@ cost() { # checks counts instead of times, because counts are the same on a busy
     cp "$built/release/mqbroker" "$built/system/mqnamesrv" "$beside" &&
     ROCKETCLUSTER_BIN=$beside "$built/system/bench" check
 }
-ready= # whether the clients, e2e and cost stages have what they need; checked once
+ready= # whether the clients, containers, e2e and cost stages have what they need; checked once
 with_programs() {
   if [ -z "$ready" ]; then
     ready=yes
@@ -171,7 +185,7 @@ with_programs() {
   [ "$ready" = yes ]
 }
 
-if runs clients || runs e2e; then begin fetched 10; fi # before the builds, because it also waits for the network
+if runs clients || runs containers || runs e2e; then begin fetched 10; fi # before the builds, because it also waits for the network
 for stage in "${stages[@]}"; do
   lack=$(lacks "$stage")
   if [ -n "$lack" ]; then skip "$stage" "$lack"; continue; fi
@@ -180,7 +194,7 @@ for stage in "${stages[@]}"; do
       failed_before=${#failed[@]}
       step "format" cargo fmt --all --check
       step "clippy" cargo clippy --workspace --all-targets --locked -- -D warnings
-      step "clippy of the system tests" cargo clippy --workspace --test clients --test e2e --test upstream --locked -- -D warnings
+      step "clippy of the system tests" cargo clippy --workspace --test clients --test containers --test health --test e2e --test upstream --locked -- -D warnings
       step "clippy without the simulation" cargo clippy -p runtime --features tokio --locked -- -D warnings
       step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --quiet
       if command -v promtool apt-get >/dev/null; then step "alert rules" tests/alerts/run.sh # one of the two is enough
@@ -189,14 +203,16 @@ for stage in "${stages[@]}"; do
       if [ ${#failed[@]} -gt "$failed_before" ]; then echo "a lint failed: later stages are not run"; break; fi ;;
     unit)
       step "build of the tests" cargo test --workspace --locked --no-run
-      if runs clients || runs cost || runs e2e; then begin programs; fi
+      if runs clients || runs containers || runs cost || runs e2e; then begin programs; fi
       step "unit and integration" unit_tests ;;
     seeds) step "more simulated histories" result histories ;;
     disk)
       if mount_alone=$(may_mount); then step "a disk that fills up" $mount_alone cargo test --workspace --locked --test small_disk -- --ignored
       else skip "a disk that fills up" "may not mount a small file system here (needs root, or namespaces for users)"; fi ;;
     clients) # built before with_programs starts the simulations, which take the same lock of cargo
-      step "build of the clients' tests" client_suites && with_programs && step "unmodified clients" clients ;;
+      step "build of the clients' tests" suites clients upstream containers health && with_programs && step "unmodified clients" clients ;;
+    containers) step "build of the containers' tests" suites containers && with_programs && step "images in Docker" containers ;;
+    health) step "build of the health tests" suites health && with_programs && step "failures and their signals" health ;;
     e2e)
       with_programs || continue
       if runs cost; then begin cost 0; fi # while Kubernetes starts

@@ -141,8 +141,8 @@ fn warn_of_lost_topics(state: &BrokerState) {
     let lost = state.topics_without_settings();
     if let Some(first) = lost.first() {
         tracing::warn!(
-            "config/topics.json lacks {} topics that have messages here, for example {first}: consumers cannot read them. Stop the broker and put back a copy of the file, or create these topics again",
-            lost.len()
+            "config/topics.json lacks {} with messages here, for example {first}: consumers cannot read them. Stop the broker and put back a copy of the file, or create these topics again",
+            protocol::wording::plural(lost.len(), "topic")
         );
     }
 }

@@ -4,6 +4,7 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -15,6 +16,9 @@ use config::broker::{
 };
 use config::jvm_args::{self, ParsedJavaLauncherArgs};
 use config::system_properties::{ACL_PATHS, DISK_RATIOS, JvmSystemProperties, NAMESRV_DOMAIN};
+use container::storage::{self, Mounts, UnwritablePath};
+use container::{health, installation};
+use remoting::http::HealthProbeFailure;
 
 use crate::broker::{Broker, export_metadata};
 use crate::proxy_config::{DEFAULT_GRPC_PORT, ProxyConfig};
@@ -52,6 +56,9 @@ struct BrokerArgs {
     /// Apache's broker gets the store of a broker that was killed.
     #[arg(long)]
     export_metadata: bool,
+    /// Exit with 0 if the broker of this container is ready, or else print the reason.
+    #[arg(long)]
+    health_check: bool,
     /// Treat an unknown key as an error.
     #[arg(long)]
     strict: bool,
@@ -62,13 +69,11 @@ struct BrokerArgs {
 
 /// Runs the broker until SIGTERM or SIGINT. `args` begins with the program's name.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let line = match jvm_args::read(args, |name| std::env::var(name).ok()) {
+    let line = jvm_args::read(args, installation::variable);
+    let line = match line.and_then(|line| line.expect_script(&["mqbroker", "mqproxy"])) {
         Ok(line) => line,
         Err(error) => return failed(&error.into()),
     };
-    for warning in &line.warnings {
-        eprintln!("warning: {warning}");
-    }
     let options = match BrokerArgs::try_parse_from(&line.args) {
         Ok(options) => options,
         Err(error) => {
@@ -80,6 +85,12 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             };
         }
     };
+    if options.health_check {
+        return health::check();
+    }
+    for warning in &line.warnings {
+        eprintln!("warning: {warning}");
+    }
     if options.keys {
         print!("{}", key_table());
         return ExitCode::SUCCESS;
@@ -116,6 +127,7 @@ fn load(
     options: &BrokerArgs,
     line: &ParsedJavaLauncherArgs,
     proxy: &ProxyConfig,
+    sample: &[(&str, &str)],
     set_defaults: impl FnOnce(&mut BrokerConfig),
 ) -> Result<(BrokerConfig, String, Vec<BrokerConfigWarning>), config::broker::ConfigError> {
     let properties = &line.properties;
@@ -135,6 +147,9 @@ fn load(
             "namesrvAddr",
             &address,
         )?;
+    }
+    for (key, value) in sample {
+        config.set(ConfigValueOrigin::Flag("-c"), key, value)?;
     }
     let (mut hash, mut warnings) = (String::new(), Vec::new());
     if let Some(path) = &options.config {
@@ -220,12 +235,63 @@ pub fn embedded_settings(
     if let Some(file) = file {
         args.extend(["-c".into(), file.into()]);
     }
-    let line = jvm_args::read(args, |name| std::env::var(name).ok())?;
+    let line = jvm_args::read(args, installation::variable)?;
     for warning in &line.warnings {
         eprintln!("warning: {warning}");
     }
     let mut options = BrokerArgs::try_parse_from(&line.args)?;
     settings(&mut options, &line, set_defaults)
+}
+
+/// If `-c` names a sample file of Apache's image, removes the option and returns the file's keys.
+fn take_sample_config(options: &mut BrokerArgs) -> Vec<(&'static str, &'static str)> {
+    let Some(path) = &options.config else {
+        return Vec::new();
+    };
+    let Some(keys) = installation::sample_broker_config(path) else {
+        return Vec::new();
+    };
+    eprintln!(
+        "warning: nothing is mounted at {}, so the values of this file in Apache's image apply: {}",
+        path.display(),
+        keys.map(|(key, value)| format!("{key}={value}")).join(" ")
+    );
+    options.config = None;
+    keys.into()
+}
+
+/// Logs where the store is, with a warning if it ends with the container.
+///
+/// # Errors
+///
+/// If this user may not write it.
+pub fn check_store(settings: &BrokerSettings) -> Result<(), UnwritablePath> {
+    let root = storage::absolute(&settings.store_root);
+    let log = (settings.commit_log_path.as_deref())
+        .map_or_else(|| root.join("commitlog"), storage::absolute);
+    // A start as root leaves files that another user cannot write.
+    for path in [&root, &log, &root.join("config"), &root.join("lock")] {
+        storage::check_writable(path)?;
+    }
+    tracing::info!("the store is in {}", root.display());
+    let Some(mounts) = Mounts::of_container() else {
+        return Ok(());
+    };
+    if let Some(lost) = [&root, &log].into_iter().find(|path| !mounts.covers(path)) {
+        let remedy = match mounts.unused_store_volume(&root) {
+            Some(volume) if *lost == root => format!(
+                "The volume at {0} is not used: mount it at {1}, or set storePathRootDir={0}",
+                volume.display(),
+                root.display()
+            ),
+            _ => "To keep them, mount a volume there".to_owned(),
+        };
+        tracing::warn!(
+            "{} is in the container's own layer, so messages are lost when the container is removed. {remedy}",
+            lost.display()
+        );
+    }
+    Ok(())
 }
 
 fn settings(
@@ -237,10 +303,12 @@ fn settings(
     options.config = options
         .config
         .take()
-        .or_else(|| proxy.broker_config_path.clone());
+        .or_else(|| proxy.broker_config_path.clone())
+        .map(installation::resolve);
+    let sample = take_sample_config(options);
     let options = &*options;
-    let (config, hash, warnings) =
-        load(options, line, &proxy, set_defaults).map_err(|error| with_source(error, options))?;
+    let (config, hash, warnings) = load(options, line, &proxy, &sample, set_defaults)
+        .map_err(|error| with_source(error, options))?;
     check_properties(&line.properties, &config)?;
     proxy.check(&config)?;
     if let Some(warning) = proxy.warning() {
@@ -279,6 +347,7 @@ fn run(mut options: BrokerArgs, line: &ParsedJavaLauncherArgs) -> anyhow::Result
     if options.export_metadata {
         return export(settings);
     }
+    check_store(&settings)?;
     runtime(&settings)?.block_on(serve(settings, line.is_proxy_enabled))
 }
 
@@ -336,6 +405,7 @@ async fn serve(settings: BrokerSettings, has_proxy: bool) -> anyhow::Result<()> 
         _ = interrupt.recv() => return Ok(()),
     };
     let broker = started?;
+    serve_health_check(&broker, None);
     let announce = async {
         wait_until_serving(&broker).await;
         println!("{}", boot_line(&broker));
@@ -353,6 +423,16 @@ async fn serve(settings: BrokerSettings, has_proxy: bool) -> anyhow::Result<()> 
     broker.shutdown().await;
     tracing::info!("stopped");
     Ok(())
+}
+
+/// Makes the container healthy while the broker is ready. `name_server` is the address of one in
+/// this process.
+pub fn serve_health_check(broker: &Arc<Broker>, name_server: Option<String>) {
+    let broker = Arc::downgrade(broker);
+    health::serve(name_server, move || match broker.upgrade() {
+        Some(broker) => broker.ready(),
+        None => Err(HealthProbeFailure::new("stopped")),
+    });
 }
 
 /// Waits until clients can find the broker. A master registers only when it takes sends.

@@ -17,6 +17,7 @@ mod context;
 mod forward;
 mod gateway;
 mod group_topics;
+mod health;
 pub mod http;
 pub mod master_services;
 mod placement;

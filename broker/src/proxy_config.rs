@@ -62,6 +62,7 @@ impl ProxyConfig {
             .proxy_config
             .clone()
             .or_else(|| line.properties.get(PROXY_CONFIG).map(PathBuf::from))
+            .map(container::installation::resolve)
             .unwrap_or_else(|| conf_dir.join("rmq-proxy.json"));
         let unreadable = || format!("cannot read {}", path.display());
         let keys = match std::fs::read(&path) {
@@ -78,7 +79,8 @@ impl ProxyConfig {
         };
         let mode = line.proxy_mode.as_deref().or(keys["proxyMode"].as_str());
         ensure!(
-            !line.is_mqproxy || mode.is_some_and(|mode| mode.eq_ignore_ascii_case("local")),
+            line.script != Some("mqproxy")
+                || mode.is_some_and(|mode| mode.eq_ignore_ascii_case("local")),
             "there is no proxy in cluster mode, because brokers serve gRPC themselves: remove this process, start each broker with --enable-proxy, and give clients the port {DEFAULT_GRPC_PORT} of a broker. `mqproxy -pm local` starts such a broker"
         );
         Ok(Self {

@@ -318,7 +318,11 @@ impl NamesrvRegistrationWorker {
                     let now = identity_of(&roles.borrow_and_update());
                     if now != std::mem::replace(&mut registers_as, now) {
                         let (id, _) = now;
-                        tracing::info!(broker_id = id, "another role, another registration");
+                        match id {
+                            ..0 => tracing::info!("leaving the routes until this broker has a role"),
+                            0 => tracing::info!("registering as master"),
+                            _ => tracing::info!(broker_id = id, "registering as slave"),
+                        }
                         self.all_due();
                         if let Some(broker) = self.broker.upgrade().filter(|_| id < 0) {
                             self.unregister(&broker).await;
@@ -429,7 +433,7 @@ impl NamesrvRegistrationWorker {
             let kept =
                 names.contains(&server.configured_address) && (!any || server.is_registered());
             if !kept {
-                tracing::info!(%address, "name server gone");
+                tracing::info!("no longer using the name server {address}");
                 // The name server then removes this broker.
                 if let Some(connection) = &server.connection {
                     connection.close();
@@ -439,7 +443,7 @@ impl NamesrvRegistrationWorker {
         });
         for (address, name) in addresses {
             self.servers.entry(address).or_insert_with(|| {
-                tracing::info!(%address, "name server found");
+                tracing::info!("using the name server {address}");
                 NamesrvRegistrationTarget::new(name, now)
             });
         }
@@ -653,8 +657,8 @@ impl NamesrvRegistrationWorker {
             Ok(registered) => {
                 let down = server.log_throttle.record_success(Instant::now());
                 if !server.is_registered() || server.registered_broker_id != broker_id {
-                    let after = down.map(tracing::field::debug);
-                    tracing::info!(%address, broker_id, after, "registered with the name server");
+                    let outage_seconds = down.map(|outage| outage.as_secs());
+                    tracing::info!(%address, broker_id, outage_seconds, "registered with the name server");
                 }
                 server.connection = Some(registered.connection);
                 server.registered_broker_id = broker_id;
@@ -722,7 +726,12 @@ impl NamesrvRegistrationWorker {
             // master answers this slave, its address is kept.
             let is_kept = reported.address.is_none() && broker.metadata_sync.is_master_reachable();
             if !is_kept && *known != reported {
-                tracing::info!(master = ?reported, "the name servers returned another master address");
+                match &reported.address {
+                    Some(master) => {
+                        tracing::info!("the name servers say that the master is {master}")
+                    }
+                    None => tracing::info!("the name servers know no master of this group"),
+                }
                 *known = reported;
             }
         });

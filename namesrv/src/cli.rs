@@ -6,9 +6,10 @@ use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use config::jvm_args;
 use config::namesrv::NamesrvConfig;
+use container::{health, installation, storage};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
@@ -22,7 +23,7 @@ struct NamesrvArgs {
     /// Name server address list; accepted because upstream's launcher takes it, and ignored
     #[arg(short = 'n', long = "namesrvAddr", value_name = "ADDRESSES")]
     namesrv_addr: Option<String>,
-    /// Name server config properties file
+    /// Properties file with the configuration
     #[arg(short = 'c', long = "configFile", value_name = "FILE")]
     config_file: Option<PathBuf>,
     /// Print the effective configuration and exit
@@ -31,6 +32,9 @@ struct NamesrvArgs {
     /// Print every key with its meaning and exit
     #[arg(long)]
     keys: bool,
+    /// Exit with 0 if the server of this container runs, or else print the reason
+    #[arg(long)]
+    health_check: bool,
 }
 
 /// `args` with the program's name first. Exit code: 0 done, 1 failed, 2 wrong use.
@@ -43,31 +47,48 @@ pub fn controller_main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     launch(args, true)
 }
 
+fn command(only_controller: bool) -> clap::Command {
+    let command = NamesrvArgs::command();
+    if !only_controller {
+        return command;
+    }
+    command.name("mqcontroller").about(
+        "Elects the masters of broker groups, and serves no routes. It takes the keys of a name \
+         server, which environment variables override: `listenPort` by `ROCKETMQ_LISTEN_PORT`",
+    )
+}
+
 fn launch(args: impl IntoIterator<Item = OsString>, only_controller: bool) -> ExitCode {
-    let line = match jvm_args::read(args, |name| std::env::var(name).ok()) {
+    let line = jvm_args::read(args, installation::variable);
+    let line = match line.and_then(|line| line.expect_script(&["mqnamesrv", "mqcontroller"])) {
         Ok(line) => line,
         Err(e) => return failed(&e),
     };
-    for warning in &line.warnings {
-        eprintln!("mqnamesrv: warning: {warning}");
-    }
-    let args = match NamesrvArgs::try_parse_from(line.args) {
+    let only_controller = only_controller || line.script == Some("mqcontroller");
+    let matches = command(only_controller).try_get_matches_from(line.args);
+    let args = match matches.and_then(|matches| NamesrvArgs::from_arg_matches(&matches)) {
         Ok(args) => args,
         Err(e) => {
             let _ = e.print();
             return ExitCode::from(u8::try_from(e.exit_code()).unwrap_or(2));
         }
     };
+    if args.health_check {
+        return health::check();
+    }
+    for warning in &line.warnings {
+        eprintln!("mqnamesrv: warning: {warning}");
+    }
     if args.keys {
         print!("{}", NamesrvConfig::key_table());
         return ExitCode::SUCCESS;
     }
-    let (mut config, warnings) = match NamesrvConfig::load(args.config_file.as_deref(), |name| {
-        line.properties.variable(name)
-    }) {
-        Ok(loaded) => loaded,
-        Err(e) => return failed(&e),
-    };
+    let file = args.config_file.map(installation::resolve);
+    let (mut config, warnings) =
+        match NamesrvConfig::load(file.as_deref(), |name| line.properties.variable(name)) {
+            Ok(loaded) => loaded,
+            Err(e) => return failed(&e),
+        };
     for warning in &warnings {
         eprintln!("mqnamesrv: warning: {warning}");
     }
@@ -108,6 +129,7 @@ async fn run(
     // reads that line.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    let kv_directory = config.kv_config_path.parent().map(storage::check_writable);
     let (name, server) = if only_controller {
         (
             "Controller Server",
@@ -116,6 +138,10 @@ async fn run(
     } else {
         ("Name Server", NameServer::start(config).await?)
     };
+    if let Some(Err(error)) = kv_directory.filter(|_| !only_controller) {
+        tracing::warn!("order topics and other KV entries cannot be saved, because {error}");
+    }
+    health::serve(None, server.liveness_probe());
     println!(
         "The {name} boot success. serializeType=JSON, address {}",
         server.address()

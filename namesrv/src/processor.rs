@@ -16,6 +16,7 @@ use protocol::body::{
 use protocol::command::OwnedRequestCorrelationFields;
 use protocol::constants::{EXTERNAL_ADDRESSES, ORDER_TOPIC_CONFIG, external_address_key};
 use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
+use protocol::health::MISSING_BROKER_GROUPS_FIELD;
 use protocol::{
     CustomHeaderError, RemotingCommand, request_code as request, response_code as response,
 };
@@ -147,7 +148,12 @@ impl NamesrvRequestProcessor {
                 if let Some(mapping) = self.address_mapping(connection) {
                     external::cluster_info(&mut info, &mapping);
                 }
-                ok_json(&info)
+                let missing = self.state.routes.read().missing_broker_groups();
+                if missing.is_empty() {
+                    ok_json(&info)
+                } else {
+                    ok_json(&info).with_ext(MISSING_BROKER_GROUPS_FIELD, missing.join(";"))
+                }
             }
             request::GET_BROKER_MEMBER_GROUP => self.member_group(command),
             request::GET_ALL_TOPIC_LIST_FROM_NAMESERVER => {

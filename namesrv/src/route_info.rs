@@ -165,7 +165,13 @@ pub struct RouteInfoManager {
     live_brokers: HashMap<BrokerAddrInfo, BrokerLiveInfo>,
     filter_servers: HashMap<BrokerAddrInfo, Vec<String>>,
     static_topic_mappings: BTreeMap<String, BTreeMap<String, TopicQueueMappingInfo>>,
+    /// The groups whose masters have last registered a writable topic. A group that is removed on
+    /// purpose is made read-only first.
+    expected_broker_groups: BTreeSet<String>,
 }
+
+/// Limit of groups that are remembered without a registered broker.
+const MAX_MISSING_BROKER_GROUPS: usize = 256;
 
 impl RouteInfoManager {
     pub fn register(
@@ -272,6 +278,15 @@ impl RouteInfoManager {
                 }
             }
             self.update_mappings(&r);
+        }
+
+        if *broker_id == MASTER_ID && is_full_registration(&r.topics) {
+            let limit = self.broker_groups.len() + MAX_MISSING_BROKER_GROUPS;
+            if r.topics.values().all(|topic| topic.perm & PERM_WRITE == 0) {
+                self.expected_broker_groups.remove(broker_name);
+            } else if self.expected_broker_groups.len() < limit {
+                self.expected_broker_groups.insert(broker_name.clone());
+            }
         }
 
         let live = BrokerLiveInfo {
@@ -727,6 +742,7 @@ impl RouteInfoManager {
     /// WIPE_WRITE_PERM_OF_BROKER (205): returns the number of the broker's topics. Upstream counts
     /// them all, changed or not.
     pub fn wipe_write_perm(&mut self, broker_name: &str) -> usize {
+        self.expected_broker_groups.remove(broker_name);
         self.operate_write_perm(broker_name, |perm| perm & !PERM_WRITE)
     }
 
@@ -746,6 +762,16 @@ impl RouteInfoManager {
             count += 1;
         }
         count
+    }
+
+    /// The groups that took messages, and of which no broker is registered any more.
+    /// [`Self::wipe_write_perm`] forgets one.
+    pub fn missing_broker_groups(&self) -> Vec<String> {
+        (self.expected_broker_groups.iter())
+            .filter(|name| !self.broker_groups.contains_key(*name))
+            .take(MAX_MISSING_BROKER_GROUPS)
+            .cloned()
+            .collect()
     }
 
     pub fn sizes(&self) -> RouteTableSizes {

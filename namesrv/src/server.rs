@@ -82,6 +82,12 @@ impl HealthCheck for NamesrvHealthCheck {
         let state = &self.state;
         let sizes = state.routes.read().sizes();
         let mut page = (state.metrics).page(sizes, &state.config.load().config_hash, &state.tls);
+        let missing = state.routes.read().missing_broker_groups().into_iter();
+        page.gauges(
+            "rocketmq_namesrv_group_missing",
+            "1 for a broker group that took messages, and of which no broker is registered any more",
+            missing.map(|name| (vec![("broker_name", name)], 1_i64)).collect(),
+        );
         if let Some(controller) = &self.controller {
             controller.add_metrics(&mut page);
         }
@@ -249,6 +255,13 @@ impl NameServer {
         self.http
             .as_ref()
             .map(http::HealthAndMetricsHttpServer::address)
+    }
+
+    /// The result of `/livez`. Unlike `/readyz` it does not wait for brokers, which may be started
+    /// only when it succeeds.
+    pub(crate) fn liveness_probe(&self) -> impl Fn() -> Result<(), HealthProbeFailure> + use<> {
+        let health = Arc::clone(&self.health);
+        move || health.live()
     }
 
     /// The response of `/metrics`.

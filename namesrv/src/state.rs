@@ -133,10 +133,10 @@ impl NamesrvState {
     fn unregister(&self, batch: &[BrokerUnregistration]) {
         for u in batch {
             tracing::info!(
-                "broker left: {} {} {}",
+                "the broker {} of {} (brokerId {}) has left",
+                u.broker_addr,
                 u.broker_name,
-                u.broker_id,
-                u.broker_addr
+                u.broker_id
             );
         }
         let notices = self.routes.write().unregister(batch);
@@ -188,10 +188,10 @@ impl NamesrvState {
         };
         for u in &expired {
             tracing::warn!(
-                "removed a broker that has been silent for too long: {} {} {}",
+                "removed the broker {} of {} (brokerId {}), which has been silent for too long",
+                u.broker_addr,
                 u.broker_name,
-                u.broker_id,
-                u.broker_addr
+                u.broker_id
             );
             let connection = u
                 .closed_connection

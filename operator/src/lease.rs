@@ -99,7 +99,11 @@ impl LeaderElector {
                 () = tokio::time::sleep(RETRY) => {}
             }
         }
-        tracing::info!(lease = self.name, identity = self.identity, "leading");
+        tracing::info!(
+            lease = self.name,
+            identity = self.identity,
+            "this operator holds the Lease and leads"
+        );
         let term = shutdown.child_token();
         let lost = {
             let work = work(term.clone());
@@ -144,7 +148,7 @@ impl LeaderElector {
             Ok(ours) => ours,
             Err(error) if is_conflict(&error) => false,
             Err(error) => {
-                tracing::warn!(%error, lease = self.name, "election");
+                tracing::warn!(%error, lease = self.name, "cannot read or write the Lease");
                 false
             }
         }

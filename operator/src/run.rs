@@ -101,7 +101,7 @@ async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
     let namespaces = args.namespaces();
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
-        ?namespaces,
+        namespaces = (!namespaces.is_empty()).then(|| namespaces.join(",")),
         images = args.image_repository,
         tag = args.image_tag,
         "serving RocketClusters"

@@ -30,8 +30,8 @@ pub(crate) enum BenchCommand {
 
 #[derive(Args, Debug, Clone)]
 pub(crate) struct CommonBenchArgs {
-    /// Address of the broker, host:port. No name server is asked. Default: the first broker of the
-    /// running local cluster, else 127.0.0.1:10911.
+    /// The broker: host:port, or a pod of the running local cluster. No name server is asked.
+    /// Default: the first broker of that cluster, else 127.0.0.1:10911.
     #[arg(long)]
     broker: Option<String>,
     /// Number of connections
@@ -97,7 +97,8 @@ impl CommonBenchArgs {
                 && (0.0..=MAX_SECONDS).contains(&self.warmup),
             "--duration, --warmup: up to {MAX_SECONDS} seconds"
         );
-        let address = self.broker.clone().or(local_broker);
+        let given = self.broker.clone().filter(|broker| broker.contains(':'));
+        let address = given.or(local_broker).or_else(|| self.broker.clone());
         let broker = resolve(address.as_deref().unwrap_or("127.0.0.1:10911"))?;
         Ok(BenchWorkload {
             kind,
@@ -126,12 +127,22 @@ impl CommonBenchArgs {
 fn resolve(address: &str) -> Result<SocketAddr> {
     address
         .to_socket_addrs()
-        .with_context(|| format!("--broker {address}: expected host:port"))?
+        .with_context(|| {
+            format!("--broker {address}: expected host:port, or a pod of the local cluster")
+        })?
         .next()
         .with_context(|| format!("no address for {address}"))
 }
 
 /// `local_broker` is a broker of the running local cluster, if there is one.
+impl BenchCommand {
+    /// The value of `--broker`.
+    pub(crate) fn broker(&self) -> Option<&str> {
+        let (Self::Send { common, .. } | Self::Pull { common, .. }) = self;
+        common.broker.as_deref()
+    }
+}
+
 pub(crate) fn run(command: &BenchCommand, local_broker: Option<String>) -> Result<()> {
     let (common, kind) = match command {
         BenchCommand::Send { common, body } => {
@@ -150,7 +161,11 @@ pub(crate) fn run(command: &BenchCommand, local_broker: Option<String>) -> Resul
         "no message went through; first failure: {}",
         report.first_failure.as_deref().unwrap_or("none")
     );
-    ensure!(report.failures == 0, "{} requests failed", report.failures);
+    ensure!(
+        report.failures == 0,
+        "{} failed",
+        protocol::wording::plural(report.failures, "request")
+    );
     Ok(())
 }
 

@@ -1,14 +1,18 @@
 //! The command line. Exit codes: 0 done, 1 failed, 2 wrong use.
 
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use ::admin::AdminError;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use config::start_command;
+use protocol::response_code::{REQUEST_CODE_NOT_SUPPORTED, SYSTEM_ERROR};
 
 use crate::backup::BackupCommand;
-use crate::client::{CliCredentialSources, block_on, connect_as};
+use crate::client::{CliCredentialSources, block_on, connect_as, local_cluster_of, local_pod_at};
 use crate::console::{self, ConsoleArgs};
 use crate::convert::ConvertToRocketClusterArgs;
 use crate::global_args::GlobalArgs;
@@ -17,6 +21,7 @@ use crate::local::commands::{
 };
 use crate::message::{ConsumeArgs, SendArgs};
 use crate::servers::MulticallProgram;
+use crate::signals::exit_on_stop_signal;
 use crate::standalone::{self, StandaloneArgs};
 use crate::state::local_broker;
 use crate::{admin, help, kubernetes, mqadmin, output};
@@ -33,15 +38,15 @@ struct Cli {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Start the cluster of a RocketCluster file on this computer, or apply changes of the file
+    /// Start a RocketCluster on this computer, or apply files to one that runs
     Up(LocalClusterUpArgs),
     /// Stop a local cluster and keep its data
     Down(LocalClusterDownArgs),
-    /// Show local clusters and their pods, or with -n the brokers of any cluster
+    /// Show the pods of local clusters, or with -n the brokers of any cluster
     Status(LocalClusterStatusArgs),
     /// Show the logs of a local cluster
     Logs(LocalPodLogsArgs),
-    /// Run name server, broker, gRPC and console in one process, for tests of applications
+    /// Run all servers and the console in one process, for tests of applications
     Standalone(StandaloneArgs),
     /// Print a completion script for a shell
     Completion {
@@ -57,7 +62,7 @@ enum Command {
     Send(SendArgs),
     /// Print messages as they arrive
     Consume(ConsumeArgs),
-    /// Create, list, show and delete topics
+    /// Create, list, describe and delete topics
     #[command(subcommand)]
     Topic(admin::topic::TopicCommand),
     /// Show clusters
@@ -86,6 +91,8 @@ enum Command {
     /// Back up a broker group, and restore it to a point in time
     #[command(subcommand)]
     Backup(BackupCommand),
+    /// Check a cluster, and say what is wrong and what to do
+    Health(admin::health::HealthArgs),
     /// Show the cluster in a browser
     Console(ConsoleArgs),
     /// Put load on a broker and measure
@@ -101,18 +108,38 @@ enum Command {
     /// Run a broker: `rocketctl mqbroker -h`
     #[command(name = "mqbroker", disable_help_flag = true)]
     Mqbroker(#[command(flatten)] MulticallPassthroughArgs),
-    /// Run mqadmin's commands, with the same options and output: `rocketctl mqadmin -h`
+    /// Run mqadmin's commands, with the same output: `rocketctl mqadmin -h`
     #[command(name = "mqadmin", visible_alias = "admin", disable_help_flag = true)]
     Mqadmin(#[command(flatten)] MulticallPassthroughArgs),
-    /// Manage clusters in Kubernetes, also as `kubectl rocket`: `rocketctl kubectl-rocket -h`
+    /// Manage clusters in Kubernetes, also as `kubectl rocket`
     #[command(name = "kubectl-rocket", disable_help_flag = true)]
     Plugin(#[command(flatten)] MulticallPassthroughArgs),
-    /// Stop all name servers or brokers on this machine: `rocketctl mqshutdown namesrv|broker`
+    /// Stop all name servers or brokers on this machine: `rocketctl mqshutdown -h`
     #[command(name = "mqshutdown", disable_help_flag = true)]
     Shutdown(#[command(flatten)] MulticallPassthroughArgs),
 }
 
 impl Command {
+    fn handles_stop_signals(&self) -> bool {
+        match self {
+            Self::Up(_) | Self::Standalone(_) | Self::Console(_) | Self::Consume(_) => true,
+            Self::Backup(command) => command.is_agent(),
+            _ => false,
+        }
+    }
+
+    fn needs_registered_brokers(&self) -> bool {
+        matches!(
+            self,
+            Self::Send(_)
+                | Self::Consume(_)
+                | Self::Topic(_)
+                | Self::Message(_)
+                | Self::Consumer(_)
+                | Self::DeadLetter(_)
+        )
+    }
+
     /// Why a global option has no effect on this command, if so. Such a call is refused, because
     /// its response would be about another cluster than the user thinks.
     fn unsupported_option_reason(&self, option: &str) -> Option<&'static str> {
@@ -138,11 +165,27 @@ struct MulticallPassthroughArgs {
     _args: Vec<String>,
 }
 
-pub fn main(args: Vec<OsString>) -> ExitCode {
+pub fn main(mut args: Vec<OsString>) -> ExitCode {
+    if args
+        .get(1)
+        .is_some_and(|first| first == container::health::OPTION)
+    {
+        return container::health::check();
+    }
+    if MulticallProgram::pick(&args).is_none() {
+        args = match start_command::unwrap(args, &container::installation::variable) {
+            Ok(args) => args,
+            Err(error) => return finish("rocketctl", Err(error.into())),
+        };
+    }
     let args = match MulticallProgram::pick(&args) {
         Some((MulticallProgram::Admin, args)) => {
             return match mqadmin::parse(args) {
-                Ok(call) => finish("mqadmin", mqadmin::run(call)),
+                Ok(call) => {
+                    report_healthy();
+                    let result = exit_on_stop_signal().and_then(|()| mqadmin::run(call));
+                    finish("mqadmin", result)
+                }
                 Err(e) => explain(&e),
             };
         }
@@ -160,13 +203,29 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Ok(cli) => cli,
         Err(e) => return explain(&e),
     };
-    finish("rocketctl", run(cli))
+    let (global, needs_brokers) = (cli.global.clone(), cli.command.needs_registered_brokers());
+    let result = run(cli).map_err(|error| {
+        let is_unanswered = (error.chain())
+            .any(|cause| matches!(cause.downcast_ref(), Some(AdminError::Invoke(_))));
+        let reason = (needs_brokers && !is_unanswered).then(|| missing_brokers(&global));
+        reason.flatten().unwrap_or(error)
+    });
+    finish("rocketctl", result)
+}
+
+/// A container without a broker or a name server is healthy while its command runs.
+fn report_healthy() {
+    container::health::serve(None, || Ok::<(), Infallible>(()));
 }
 
 fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
     let matches = help::decorate(Cli::command()).try_get_matches_from(args)?;
     let mut cli = Cli::from_arg_matches(&matches).map_err(|e| e.format(&mut Cli::command()))?;
     cli.global.is_remote = is_given(&matches, "namesrv");
+    if cli.global.local.is_some() && !cli.global.is_remote {
+        // An option counts more than a variable.
+        cli.global.namesrv = None;
+    }
     for (option, shown) in [("namesrv", "-n"), ("local", "--local")] {
         if is_given(&matches, option)
             && let Some(why) = cli.command.unsupported_option_reason(option)
@@ -192,8 +251,44 @@ fn finish(program: &str, result: anyhow::Result<()>) -> ExitCode {
     if is_closed_pipe(&e) {
         return ExitCode::SUCCESS;
     }
-    eprintln!("{program}: {e:#}");
+    if program == "mqadmin" {
+        eprintln!("{program}: {e:#}");
+    } else {
+        eprintln!("{program}: {}", in_plain_words(&e));
+    }
     ExitCode::FAILURE
+}
+
+/// The chain of causes, without response codes that say nothing to a user.
+fn in_plain_words(error: &anyhow::Error) -> String {
+    let causes = error.chain().map(|cause| match cause.downcast_ref() {
+        Some(AdminError::Refused {
+            address,
+            code: SYSTEM_ERROR | REQUEST_CODE_NOT_SUPPORTED,
+            remark,
+        }) if !remark.is_empty() => {
+            let server = local_pod_at(address).unwrap_or_else(|| address.clone());
+            format!("{server} refuses: {remark}")
+        }
+        _ => cause.to_string(),
+    });
+    Vec::from_iter(causes).join(": ")
+}
+
+/// The true reason of a failure while the name servers know no broker: topics and groups then seem
+/// to be missing.
+fn missing_brokers(global: &GlobalArgs) -> Option<anyhow::Error> {
+    let name_servers = global.name_servers().ok()?;
+    let known = block_on(async {
+        let admin = crate::client::admin(&name_servers).with_timeout(admin::names::PROBE_TIMEOUT);
+        Ok(admin.cluster_info().await?)
+    });
+    let see = match local_cluster_of(&name_servers) {
+        Some(_) => "`rocketctl status` shows why",
+        None => "start one, and check its namesrvAddr",
+    };
+    let is_empty = known.ok()?.broker_addr_table.is_empty();
+    is_empty.then(|| anyhow::anyhow!("no broker is registered with {name_servers}: {see}"))
 }
 
 fn explain(error: &clap::Error) -> ExitCode {
@@ -211,6 +306,12 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
 
 fn run(cli: Cli) -> anyhow::Result<()> {
     let global = &cli.global;
+    if !matches!(cli.command, Command::Standalone(_)) {
+        report_healthy();
+    }
+    if !cli.command.handles_stop_signals() {
+        exit_on_stop_signal()?;
+    }
     // Backups connect to no RocketMQ server, so they need no user. The sidecar has a secret key
     // without an access key, to verify the operator's requests.
     if !matches!(cli.command, Command::Backup(_) | Command::Completion { .. }) {
@@ -229,7 +330,9 @@ fn run(cli: Cli) -> anyhow::Result<()> {
             args.cluster = global.local_cluster(args.cluster);
             commands::down(&global.data_root()?, &args)
         }
-        Command::Status(args) if global.is_remote => {
+        Command::Status(args)
+            if global.is_remote || args.cluster.is_none() && global.has_remote_variable() =>
+        {
             anyhow::ensure!(
                 args.cluster.is_none() && global.local.is_none(),
                 "with -n there is no local cluster to select"
@@ -251,7 +354,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Store(command) => crate::store::run(&command),
         Command::Send(args) => block_on(crate::message::send(&global.name_servers()?, &args)),
         Command::Consume(args) => block_on(crate::message::consume(&global.name_servers()?, &args)),
-        Command::Topic(command) => block_on(admin::topic::run(&global.name_servers()?, command)),
+        Command::Topic(command) => block_on(admin::topic::run(global, command)),
         Command::Cluster(command) => {
             block_on(admin::cluster::run(&global.name_servers()?, command))
         }
@@ -279,12 +382,16 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Quota(command) => block_on(admin::quota::run(global, command)),
         Command::User(command) => block_on(admin::user::run(global, command)),
         Command::Backup(command) => block_on(crate::backup::run(&command)),
+        Command::Health(args) => std::process::exit(block_on(admin::health::run(
+            &global.name_servers()?,
+            &args,
+        ))?),
         Command::Console(args) => console::run(&global.name_servers()?, &args),
         #[cfg(target_os = "linux")]
         Command::Bench(command) => {
             let local = global
                 .data_root()
-                .and_then(|root| local_broker(&root, global.local.as_deref()));
+                .and_then(|root| local_broker(&root, global.local.as_deref(), command.broker()));
             crate::bench::run(&command, local.ok())
         }
         // `MulticallProgram::pick` handles these commands. They only get here if options come
@@ -330,6 +437,35 @@ mod tests {
                 );
             }
             open.extend(command.get_subcommands().cloned());
+        }
+    }
+
+    /// The width of the help when it is not written to a terminal.
+    const PIPED_WIDTH: usize = 100;
+
+    #[test]
+    fn every_help_fits_its_width() {
+        let mut open = vec![
+            help::decorate(Cli::command()),
+            mqadmin::parser(),
+            kubernetes::KubectlPluginCli::command(),
+        ];
+        let mut long = Vec::new();
+        while let Some(command) = open.pop() {
+            let mut command = command.term_width(PIPED_WIDTH);
+            let text = format!("{}\n{}", command.render_help(), command.render_long_help());
+            // A command line must not be broken.
+            let lines = text.lines().filter(|line| !line.starts_with("Usage:"));
+            let lines = lines.filter(|line| line.chars().count() > PIPED_WIDTH);
+            long.extend(lines.map(|line| format!("{command}: {line}")));
+            open.extend(command.get_subcommands().cloned());
+        }
+        assert!(long.is_empty(), "{long:#?}");
+        for example in help::EXAMPLES {
+            assert!(
+                format!("  rocketctl {example}").len() <= PIPED_WIDTH,
+                "{example}"
+            );
         }
     }
 

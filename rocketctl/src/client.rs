@@ -5,7 +5,7 @@ use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use remoting::{ClientConfig, RemotingClient};
 
-use crate::state::{LocalClustersRootDir, access_to};
+use crate::state::{LocalClusterState, LocalClustersRootDir, access_to, running_with};
 
 pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::runtime::Builder::new_current_thread()
@@ -52,6 +52,25 @@ pub(crate) fn client(servers: &str) -> ClientConfig {
         }
     }
     config
+}
+
+/// The running local cluster to which one of these servers belongs.
+pub(crate) fn local_cluster_of(servers: &str) -> Option<LocalClusterState> {
+    let root = IDENTITY.lock().as_ref()?.local_clusters.clone()?;
+    running_with(&root, servers).ok()?
+}
+
+/// The name of the local pod with this address.
+pub(crate) fn local_pod_at(address: &str) -> Option<String> {
+    let mut pods = local_cluster_of(address)?.pods.into_iter();
+    Some(pods.find(|pod| pod.address == address)?.name)
+}
+
+/// The address of the broker with exactly this name, if the name servers are of a local cluster.
+pub(crate) fn local_broker_named(name_servers: &str, name: &str) -> Option<String> {
+    let mut pods = local_cluster_of(name_servers)?.pods.into_iter();
+    let pod = pods.find(|pod| pod.name == name && pod.configured_role.is_some())?;
+    Some(pod.address)
 }
 
 pub(crate) fn admin(name_servers: &str) -> AdminClient {

@@ -9,7 +9,6 @@ use admin::AdminClient;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use remoting::{ClientConfig, RemotingClient, listen};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 /// A page does not wait this long; it shows what has not answered as unknown.
@@ -163,11 +162,10 @@ pub(crate) fn run(name_servers: &str, args: &ConsoleArgs) -> Result<()> {
         );
     }
     crate::client::block_on(async {
-        // The first process of a container gets only signals that it handles.
-        let mut end = signal(SignalKind::terminate())?;
+        let stopped = crate::signals::stop_signal()?;
         tokio::select! {
             served = console.serve(name_servers) => served,
-            _ = end.recv() => Ok(()),
+            _ = stopped => Ok(()),
         }
     })
 }

@@ -21,7 +21,7 @@ pub(crate) struct GlobalArgs {
         env = "NAMESRV_ADDR",
         value_name = "ADDRESSES"
     )]
-    namesrv: Option<String>,
+    pub(crate) namesrv: Option<String>,
     /// The name servers were given with -n.
     #[arg(skip)]
     pub(crate) is_remote: bool,
@@ -72,6 +72,12 @@ impl GlobalArgs {
     /// The cluster that a command for local clusters gets: its own argument, or else --local.
     pub(crate) fn local_cluster(&self, own: Option<String>) -> Option<String> {
         own.or_else(|| self.local.clone())
+    }
+
+    /// Whether `NAMESRV_ADDR` names a cluster that does not run on this computer.
+    pub(crate) fn has_remote_variable(&self) -> bool {
+        let is_remote = |servers: &String| crate::client::local_cluster_of(servers).is_none();
+        self.namesrv.as_ref().is_some_and(is_remote)
     }
 
     /// As whom this call connects to servers. Those of local clusters need no options.
@@ -134,8 +140,8 @@ impl GlobalArgs {
     }
 
     pub(crate) fn name_servers(&self) -> anyhow::Result<String> {
-        match &self.namesrv {
-            Some(given) => Ok(given.clone()),
+        match self.namesrv.clone().or_else(container::health::name_server) {
+            Some(known) => Ok(known),
             None => local_name_servers(&self.data_root()?, self.local.as_deref())
                 .context("no name server was given with -n"),
         }

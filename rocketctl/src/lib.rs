@@ -29,6 +29,7 @@ mod manifest;
 mod message;
 mod mqadmin;
 mod servers;
+mod signals;
 mod standalone;
 mod state;
 mod store;

@@ -227,8 +227,8 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
     done?;
     ensure!(
         failed == 0,
-        "{failed} of {} messages were stored but not acknowledged, so they can be lost: {}",
-        sender.sent_count,
+        "{failed} of {} can be lost, stored but not acknowledged: {}",
+        protocol::wording::plural(sender.sent_count, "message"),
         Vec::from_iter(sender.not_send_ok_count_by_status.into_keys()).join(", ")
     );
     Ok(())
@@ -334,7 +334,7 @@ impl CliProducer<'_> {
         });
         let line = || {
             say!(
-                "{status}  {unique}  {}  queue {}  offset {}",
+                "{status}  {unique}  {}  queue {} offset {}",
                 queue.broker_name,
                 header.queue_id,
                 header.queue_offset
@@ -465,6 +465,7 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         args.confirm
             .confirm(MessageLossToConfirm::Hidden, &effect)?;
     }
+    let stopped = crate::signals::stop_signal()?;
     // What a group has not read in its other queues must not be skipped.
     let from_first = match &args.group {
         Some(group) if !args.from_first => has_offsets(&admin, group, &args.topic).await?,
@@ -498,7 +499,7 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
     let printing = print(&consumer, args, ends);
     let result = tokio::select! {
         result = printing => result,
-        _ = tokio::signal::ctrl_c() => Ok(()),
+        _ = stopped => Ok(()),
     };
     if consumer.has_explicit_group {
         consumer.leave().await;
@@ -562,7 +563,7 @@ async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, ends: bool) -> R
             }
             event = received.recv() => match event {
                 Some(CliConsumerEvent::Message(queue, message)) => {
-                    show(&message, args.output)?;
+                    show(&queue.broker_name, &message, args.output)?;
                     seen += 1;
                     if consumer.has_explicit_group
                         && let Some((address, _)) = readers.get(&queue) {
@@ -605,9 +606,9 @@ fn forbidden(topic: &str, refusal: anyhow::Error) -> anyhow::Error {
     refusal.context(format!("you may not consume {topic}"))
 }
 
-fn show(message: &MessageExt, format: OutputFormat) -> Result<()> {
+fn show(broker: &str, message: &MessageExt, format: OutputFormat) -> Result<()> {
     let value = json!({
-        "topic": message.topic, "queueId": message.queue_id, "queueOffset": message.queue_offset,
+        "topic": message.topic, "brokerName": broker, "queueId": message.queue_id, "queueOffset": message.queue_offset,
         "msgId": message.properties.get("UNIQ_KEY").unwrap_or(&message.msg_id), "offsetMsgId": message.msg_id,
         "bornTimestamp": message.born_timestamp, "storeTimestamp": message.store_timestamp,
         "properties": message.properties, "body": shown_body(message, usize::MAX),
@@ -626,7 +627,7 @@ fn show(message: &MessageExt, format: OutputFormat) -> Result<()> {
                 .map(|t| format!("[{t}] "))
                 .unwrap_or_default();
             say!(
-                "{}  queue {} offset {}  {}",
+                "{}  {broker}  queue {} offset {}  {}",
                 time(message.store_timestamp),
                 message.queue_id,
                 message.queue_offset,

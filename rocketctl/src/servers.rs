@@ -10,6 +10,12 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::state::SUPERVISED;
 
+const SHUTDOWN_HELP: &str = "\
+Stop all name servers, brokers or controllers that you have started on this machine.
+The pods of a local cluster are left out: `rocketctl down` stops them.
+
+Usage: mqshutdown <namesrv|broker|controller>";
+
 /// A program that this one can replace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MulticallProgram {
@@ -96,6 +102,10 @@ fn shutdown(args: &[OsString]) -> Result<()> {
         Some("namesrv") => "mqnamesrv",
         Some("broker") => "mqbroker",
         Some("controller") => "mqcontroller",
+        Some("-h" | "--help") => {
+            say!("{SHUTDOWN_HELP}");
+            return Ok(());
+        }
         Some(other @ ("proxy" | "brokercontainer")) => {
             bail!("No {other} running: this distribution has none.")
         }

@@ -23,7 +23,6 @@ use parking_lot::Mutex;
 use protocol::body::SubscriptionGroupConfig;
 use remoting::RemotingClient;
 use remoting::http::{HealthProbeFailure, ReadinessProbe};
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::admin::topic::{check_name, default_config};
 use crate::console::ConsoleServer;
@@ -61,7 +60,12 @@ pub(crate) struct StandaloneArgs {
     #[arg(short = 'c', long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Directory for messages and settings
-    #[arg(long, value_name = "DIR", default_value = "data")]
+    #[arg(
+        long,
+        value_name = "DIR",
+        env = "ROCKETCTL_STANDALONE_DIR",
+        default_value = "data"
+    )]
     dir: PathBuf,
     /// Port of the name server
     #[arg(long, value_name = "PORT", default_value_t = NamesrvConfig::default().listen_port, value_parser = clap::value_parser!(u16).range(1..))]
@@ -161,13 +165,12 @@ pub(crate) fn run(args: &StandaloneArgs) -> Result<()> {
             ..config.clone()
         };
     })?;
+    broker::cli::check_store(&settings)?;
     broker::cli::runtime(&settings)?.block_on(serve(args, settings))
 }
 
 async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()> {
-    // The first process of a container gets only signals that it handles.
-    let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
+    let stopped = crate::signals::stop_signal().context("cannot listen for signals")?;
     let ports = Arc::new(AdvertisedAddressByClientHost {
         configured: args.advertise.clone(),
         ..AdvertisedAddressByClientHost::default()
@@ -192,6 +195,7 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
         let config = node.config();
         console.spawn(config.namesrv_addr.clone())?;
         ports.is_ready.store(true, Ordering::Release);
+        broker::cli::serve_health_check(&broker, Some(config.namesrv_addr.clone()));
         // Tests that were written for upstream's image wait for this line.
         tell!("{}", broker::cli::boot_line(&broker));
         tell!(
@@ -204,8 +208,7 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
     };
     let result = tokio::select! {
         failed = announce => failed,
-        _ = terminate.recv() => Ok(()),
-        _ = interrupt.recv() => Ok(()),
+        _ = stopped => Ok(()),
     };
     ports.is_ready.store(false, Ordering::Release);
     broker.shutdown().await;

@@ -12,6 +12,8 @@ mod console;
 mod containers;
 #[path = "it/disaster.rs"]
 mod disaster;
+#[path = "it/first_hour.rs"]
+mod first_hour;
 #[path = "it/promote.rs"]
 mod promote;
 #[path = "it/rollback.rs"]
@@ -211,7 +213,7 @@ fn a_cluster_lives_through_crashes_changes_and_restarts() {
     assert!(
         shown.contains("demo-broker-1-0")
             && shown.contains("registered in")
-            && shown.contains("#Cluster Name"),
+            && shown.contains("CLUSTER  BROKER"),
         "{shown}"
     );
     assert!(shown.contains("producer.setNamesrvAddr(\"127."), "{shown}");
@@ -441,7 +443,7 @@ fn a_group_shares_its_progress() {
     // With -n, `status` is about the cluster of these name servers.
     let name_server = f.pod("demo-namesrv-0")["address"].clone();
     let brokers = f.ok(&["status", "-n", name_server.as_str().unwrap()]);
-    assert!(brokers.contains("#Broker Name"), "{brokers}");
+    assert!(brokers.contains("CLUSTER  BROKER"), "{brokers}");
     f.fails(1, &["status", "-n", "127.0.0.1:1"]);
     f.ok(&["topic", "create", "t", "-q", "3"]);
     f.ok(&["send", "-t", "t", "-m", "x", "-c", "6", "-q"]);

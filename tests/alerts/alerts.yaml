@@ -111,14 +111,76 @@ tests:
         description: Only 1 name servers know it. Clients that ask another one do not find this broker.
         runbook: docs/monitoring.md#rocketmqnotregistered
 
+- name: a synchronous master without its slave, and a short failure in another group
+  interval: 1m
+  input_series:
+  - {series: 'rocketmq_broker_in_sync_replicas{cluster="demo", node_id="broker-0"}', values: '2 1x9'}
+  - {series: 'rocketmq_broker_required_replicas{cluster="demo", node_id="broker-0"}', values: '2x10'}
+  - {series: 'rocketmq_broker_put_failed_total{cluster="demo", node_id="broker-0", status="SLAVE_NOT_AVAILABLE"}', values: '0+60x10'}
+  - {series: 'rocketmq_broker_put_failed_total{cluster="demo", node_id="broker-0", status="OTHER"}', values: '0+60x10'}
+  - {series: 'rocketmq_broker_put_failed_total{cluster="demo", node_id="broker-1", status="SYSTEM_ERROR"}', values: '0 3x9'}
+  alert_rule_test:
+  - {eval_time: 1m, alertname: RocketMQTooFewReplicas}
+  - eval_time: 3m
+    alertname: RocketMQTooFewReplicas
+    exp_alerts:
+    - exp_labels: {severity: critical, cluster: demo, node_id: broker-0}
+      exp_annotations:
+        summary: demo/broker-0 has too few replicas in sync
+        description: Sends to this group are not acknowledged.
+        runbook: docs/monitoring.md#rocketmqtoofewreplicas
+  - {eval_time: 5m, alertname: RocketMQSendsFail}
+  - eval_time: 7m
+    alertname: RocketMQSendsFail
+    exp_alerts:
+    - exp_labels: {severity: warning, cluster: demo, node_id: broker-0, status: SLAVE_NOT_AVAILABLE}
+      exp_annotations:
+        summary: demo/broker-0 answers sends with SLAVE_NOT_AVAILABLE
+        description: Producers retry these messages, or report errors.
+        runbook: docs/monitoring.md#rocketmqsendsfail
+
+- name: a group that has left, and one that restarts
+  interval: 1m
+  input_series:
+  - {series: 'rocketmq_namesrv_group_missing{cluster="demo", broker_name="broker-0"}', values: '1x5'}
+  - {series: 'rocketmq_namesrv_group_missing{cluster="demo", broker_name="broker-1"}', values: '1 stale'}
+  alert_rule_test:
+  - {eval_time: 1m, alertname: RocketMQBrokerGroupMissing}
+  - eval_time: 3m
+    alertname: RocketMQBrokerGroupMissing
+    exp_alerts:
+    - exp_labels: {severity: critical, cluster: demo, broker_name: broker-0}
+      exp_annotations:
+        summary: No broker of demo/broker-0 is registered
+        description: Its messages cannot be consumed, and topics that only it has take no sends.
+        runbook: docs/monitoring.md#rocketmqbrokergroupmissing
+
+- name: backups that keep failing, and one that fails once
+  interval: 1m
+  input_series:
+  - {series: 'rocketmq_backup_last_attempt_failed{pod="demo-broker-0-0"}', values: '0 1x14'}
+  - {series: 'rocketmq_backup_last_attempt_failed{pod="demo-broker-0-1"}', values: '0 1 0x13'}
+  alert_rule_test:
+  - {eval_time: 9m, alertname: RocketMQBackupAttemptsFail}
+  - eval_time: 12m
+    alertname: RocketMQBackupAttemptsFail
+    exp_alerts:
+    - exp_labels: {severity: warning, pod: demo-broker-0-0}
+      exp_annotations:
+        summary: The backups of demo-broker-0-0 fail
+        description: Every attempt has failed for ten minutes.
+        runbook: docs/monitoring.md#rocketmqbackupattemptsfail
+
 - name: copies that are missing or far behind, in both kinds of groups
   interval: 1m
   input_series:
   - {series: 'rocketmq_ha_connected{cluster="demo", node_id="broker-0", instance="10.0.0.7:10913"}', values: '1 0x14'}
-  - {series: 'rocketmq_ha_slave_in_sync{cluster="demo", node_id="broker-1", slave="10.0.0.8:4711"}', values: '1 1 0 1x12'}
-  - {series: 'rocketmq_dledger_member_active{cluster="demo", node_id="broker-2", member="n2"}', values: '1 0x14'}
+  - {series: 'rocketmq_broker_in_sync_replicas{cluster="demo", node_id="broker-1"}', values: '2 2 1 2x12'}
+  - {series: 'rocketmq_broker_expected_replicas{cluster="demo", node_id="broker-1"}', values: '2x15'}
+  - {series: 'rocketmq_broker_in_sync_replicas{cluster="demo", node_id="broker-2"}', values: '3 2x14'}
+  - {series: 'rocketmq_broker_expected_replicas{cluster="demo", node_id="broker-2"}', values: '3x15'}
   - {series: 'rocketmq_dledger_member_lag_bytes{cluster="demo", node_id="broker-2", member="n2"}', values: '0 536870912x14'}
-  - {series: 'rocketmq_ha_slave_lag_bytes{cluster="demo", node_id="broker-1", slave="10.0.0.8:4711"}', values: '0 1048576x14'}
+  - {series: 'rocketmq_ha_slave_lag_bytes{cluster="demo", node_id="broker-1", slave="10.0.0.8"}', values: '0 1048576x14'}
   alert_rule_test:
   - {eval_time: 5m, alertname: RocketMQReplicaNotInSync}
   - eval_time: 7m
@@ -127,12 +189,12 @@ tests:
     - exp_labels: {severity: warning, cluster: demo, node_id: broker-0, instance: "10.0.0.7:10913"}
       exp_annotations:
         summary: The group demo/broker-0 has fewer copies than it should
-        description: "10.0.0.7:10913 does not follow its master. If the master is lost now, messages may be lost or sends refused."
+        description: A replica does not follow its master. If the master is lost now, messages may be lost or sends refused.
         runbook: docs/monitoring.md#rocketmqreplicanotinsync
-    - exp_labels: {severity: warning, cluster: demo, node_id: broker-2, member: n2}
+    - exp_labels: {severity: warning, cluster: demo, node_id: broker-2}
       exp_annotations:
         summary: The group demo/broker-2 has fewer copies than it should
-        description: n2 does not follow its master. If the master is lost now, messages may be lost or sends refused.
+        description: A replica does not follow its master. If the master is lost now, messages may be lost or sends refused.
         runbook: docs/monitoring.md#rocketmqreplicanotinsync
   - eval_time: 12m
     alertname: RocketMQReplicaBehind

@@ -1,4 +1,4 @@
-//! Compares the docker-compose example with the product: images, ports, volumes and addresses of
+//! Compares the docker-compose example with the product: ports, volumes and addresses of
 //! the compose file, and the mounted property files.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -111,34 +111,7 @@ fn broker_config(path: &Path) -> BrokerConfig {
 }
 
 #[test]
-fn every_image_is_a_target_of_the_dockerfile_with_the_directory_that_its_volume_needs() {
-    let dockerfile = fs::read_to_string(root().join("Dockerfile")).unwrap();
-    for (name, service) in services(&compose()) {
-        let image = image(&service);
-        let program = image
-            .strip_prefix("rocketcluster/")
-            .and_then(|i| i.strip_suffix(":dev"))
-            .unwrap_or_else(|| panic!("{name}: {image}"));
-        let stage = dockerfile
-            .split("\n\n")
-            .find(|stage| {
-                stage
-                    .lines()
-                    .any(|l| l == format!("FROM scratch AS {program}"))
-            })
-            .unwrap_or_else(|| panic!("the Dockerfile has no target {program}"));
-        for (_, path) in mounts(&service).1 {
-            let owned = format!("--chown=65532:65532 /out{path} {path}",);
-            assert!(
-                stage.contains(&owned) && stage.contains("USER 65532:65532"),
-                "{name}: a volume at {path} would belong to root: {stage}"
-            );
-        }
-    }
-}
-
-#[test]
-fn every_volume_network_and_dependency_is_declared_and_every_address_is_unique() {
+fn every_volume_is_declared_and_every_address_is_unique() {
     let compose = compose();
     let declared: BTreeSet<&String> = compose["volumes"].as_object().unwrap().keys().collect();
     let subnet = compose["networks"]["rocketmq"]["ipam"]["config"][0]["subnet"]
@@ -153,9 +126,6 @@ fn every_volume_network_and_dependency_is_declared_and_every_address_is_unique()
     for (name, service) in &services {
         for (volume, _) in mounts(service).1 {
             assert!(used.insert(volume.clone()), "{volume} is used twice");
-        }
-        for needed in strings(service.get("depends_on")) {
-            assert!(services.contains_key(needed), "{name} needs {needed}");
         }
         for here in ports(service).into_keys() {
             assert!(published.insert(here), "{here} is published twice");

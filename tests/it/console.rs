@@ -7,15 +7,16 @@ use std::time::Instant;
 
 use admin::{AdminClient, publish_queues, send_to};
 use config::key::RedactedString;
-use harness::{TIMEOUT, TestCluster, eventually};
+use harness::{RecordingClient, TIMEOUT, TestCluster, eventually};
 use protocol::body::{
-    CreateTopicListRequestBody, PERM_READ, PERM_WRITE, RegisterBrokerBody, SubscriptionGroupConfig,
-    TopicConfig, UserInfo,
+    ConsumerData, CreateTopicListRequestBody, HeartbeatData, MessageModel, PERM_READ, PERM_WRITE,
+    RegisterBrokerBody, SubscriptionData, SubscriptionGroupConfig, TopicConfig, UserInfo,
 };
 use protocol::header::RegisterBrokerRequestHeader;
+use protocol::quota::{Quota, QuotaKind};
 use protocol::{RemotingCommand, request_code};
 use remoting::Credentials;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -133,7 +134,7 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
     browser
         .json("/cluster.json", |page| page["answering"] == 1)
         .await;
-    let is_behind = |page: &Value| page["lag"] == 2 && page["members"] == serde_json::json!([]);
+    let is_behind = |page: &Value| page["lag"] == 2 && page["members"] == json!([]);
     let page = browser.json("/groups/billing.json", is_behind).await;
     assert_eq!(page["findings"][0]["reason"], "noMember");
     browser
@@ -158,6 +159,10 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
         "/letters/billing",
         "/clients",
         "/waiting",
+        "/name-servers",
+        &format!("/brokers/{broker}"),
+        "/users",
+        "/quotas",
         "/assets/console.css",
         "/?lang=zh",
     ] {
@@ -327,6 +332,7 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
     let clerk = UserInfo {
         username: "clerk".to_owned(),
         password: Some("pencil".to_owned()),
+        quota: Some(Quota::default().with(QuotaKind::Connections, 77)),
         ..UserInfo::default()
     };
     admin.create_user(&broker, &clerk).await.unwrap();
@@ -382,6 +388,33 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
         assert!(started.elapsed() < TIMEOUT);
     }
     assert_eq!(figures(&cookies[1]).await, Value::Null);
+    // Only an administrator sees users and quotas, and nobody sees a password.
+    let details = format!("/brokers/{broker}");
+    for (path, text) in [
+        ("/users", "clerk"),
+        ("/users.json", "clerk"),
+        ("/quotas", ">77<"),
+        (&details, "initAuthenticationUser"),
+    ] {
+        let get = async |cookie: &str| browser.request(&format!("GET {path}"), cookie, "").await.1;
+        let page = eventually(path, async || {
+            let page = get(&cookies[0]).await;
+            page.contains(text).then_some(page)
+        });
+        let page = page.await;
+        assert!(
+            !page.contains("pencil") && !page.contains("secret"),
+            "{page}"
+        );
+    }
+    for path in ["GET /users.json", "GET /quotas.json"] {
+        let page = eventually(path, async || {
+            let (_, page) = browser.request(path, &cookies[1], "").await;
+            let page: Value = serde_json::from_str(page.split_once("\r\n\r\n")?.1).ok()?;
+            (page["refused"] == json!(["broker-a"])).then_some(page)
+        });
+        assert_eq!(page.await["rows"], json!([]));
+    }
     // A script: root:secret.
     let basic = "authorization: Basic cm9vdDpzZWNyZXQ=\r\n";
     assert_eq!(browser.request("GET /topics.json", basic, "").await.0, 200);
@@ -547,5 +580,218 @@ async fn lite_topics_are_created_found_and_shown_with_their_lag() {
     ] {
         eventually(text, async || console.page(path).await.contains(text)).await;
     }
+    rig.stop().await;
+}
+
+/// A connected member of a group that reports nothing about itself, as those that speak gRPC.
+async fn join(rig: &TestCluster, group: &str, topic: &str) -> RecordingClient {
+    let client = RecordingClient::new(rig.broker_address().parse().unwrap());
+    client.answers(|request| {
+        (request.code == request_code::GET_CONSUMER_RUNNING_INFO)
+            .then(|| RemotingCommand::response(protocol::response_code::SYSTEM_ERROR))
+    });
+    client.create_group(group).await;
+    let heartbeat = HeartbeatData {
+        client_id: format!("{group}-member"),
+        consumer_data_set: vec![ConsumerData {
+            group_name: group.to_owned(),
+            message_model: MessageModel::Clustering,
+            subscription_data_set: vec![SubscriptionData {
+                topic: topic.to_owned(),
+                sub_string: "*".to_owned(),
+                ..SubscriptionData::default()
+            }],
+            ..ConsumerData::default()
+        }],
+        ..HeartbeatData::default()
+    };
+    client.heartbeat(&heartbeat).await;
+    client
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_that_has_failed_is_not_shown_as_consumed() {
+    let rig = TestCluster::start().await;
+    let (admin, broker) = (&rig.admin, rig.broker_address());
+    let client = join(&rig, "billing", "orders").await;
+    client.create_topic("orders", 1).await;
+    for id in ["A0", "A1", "A2", "A3"] {
+        let properties = format!("UNIQ_KEY\x01{id}\x02");
+        client.produce("orders", 0, id, &properties).await;
+    }
+    let messages = eventually("the messages", async || {
+        let (found, _) = admin.pull(&broker, "orders", 0, 0, 4).await.ok()?;
+        (found.len() == 4).then_some(found)
+    })
+    .await;
+    // A dead letter, a retry in two hours, and a retry in a second.
+    for (message, level) in messages[1..].iter().zip(["-1", "18", "1"]) {
+        let offset = message.physical_offset.to_string();
+        let fields = [
+            ("group", "billing"),
+            ("offset", &offset),
+            ("delayLevel", level),
+        ];
+        client
+            .ok(request_code::CONSUMER_SEND_MSG_BACK, &fields)
+            .await;
+    }
+    let commit = async |topic: &str, offset| {
+        let done = admin.update_consumer_offset(&broker, "billing", topic, 0, offset);
+        done.await.unwrap();
+    };
+    commit("orders", 4).await;
+    client.until_pulled("billing", "%RETRY%billing", 0, 0).await;
+
+    let browser = ConsoleClient::start(&rig, false).await;
+    let expect = async |topic: &str, offset: i64, state: &str| {
+        let path = format!("/messages/{topic}/broker-a/0/{offset}.json");
+        let is_right = |page: &Value| page["groups"][0]["state"] == state;
+        browser.json(&path, is_right).await;
+    };
+    let states = ["consumed", "deadLetter", "retrying", "retrying"];
+    for (offset, state) in (0..).zip(states) {
+        expect("orders", offset, state).await;
+    }
+    let page = browser.page("/messages/orders/broker-a/0/1").await;
+    let link = "/messages/%25DLQ%25billing/broker-a/0/0";
+    assert!(
+        page.contains(">dead letter<") && page.contains(link),
+        "{page}"
+    );
+    commit("%RETRY%billing", 1).await;
+    expect("orders", 3, "consumedAfterRetry").await;
+
+    let is_counted = |page: &Value| page["consumers"]["deadLetters"] == 1;
+    let first = browser.json("/cluster.json", is_counted).await;
+    assert_eq!(first["consumers"]["groups"][0]["isFailing"], true);
+    let is_found = |page: &Value| page["findings"][0]["reason"] == "deadLetters";
+    browser.json("/groups/billing.json", is_found).await;
+
+    // A group that pops: the broker itself retries what is not acknowledged, and then gives up.
+    client.create_topic("parcels", 1).await;
+    client
+        .produce("parcels", 0, "B0", "UNIQ_KEY\x01B0\x02")
+        .await;
+    let group = SubscriptionGroupConfig {
+        retry_max_times: 1,
+        ..SubscriptionGroupConfig::new("shipping")
+    };
+    admin
+        .create_subscription_group(&broker, &group)
+        .await
+        .unwrap();
+    for state in ["retrying", "deadLetter"] {
+        let fields = [
+            ("consumerGroup", "shipping"),
+            ("topic", "parcels"),
+            ("queueId", "-1"),
+            ("maxMsgNums", "1"),
+            ("invisibleTime", "100"),
+            ("pollTime", "0"),
+            ("bornTime", "0"),
+            ("initMode", "0"),
+        ];
+        eventually("a pop", async || {
+            let response = client.call(request_code::POP_MESSAGE, &fields).await;
+            !response.body.is_empty()
+        })
+        .await;
+        expect("parcels", 0, state).await;
+    }
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_group_that_is_slower_than_its_producers_is_called_slow() {
+    let rig = TestCluster::start().await;
+    let (admin, broker) = (&rig.admin, rig.broker_address());
+    let members = [
+        join(&rig, "half", "orders").await,
+        join(&rig, "quick", "orders").await,
+    ];
+    members[0].create_topic("orders", 1).await;
+    let browser = ConsoleClient::start(&rig, false).await;
+    let mut sent = 0;
+    let page = eventually("the diagnosis", async || {
+        for _ in 0..4 {
+            members[0].produce("orders", 0, "order", "").await;
+            sent += 1;
+        }
+        for (group, offset) in [("half", sent / 4), ("quick", sent - 1)] {
+            let commit = admin.update_consumer_offset(&broker, group, "orders", 0, offset);
+            commit.await.unwrap();
+        }
+        let quick = browser.json("/groups/quick.json", |_| true).await;
+        assert!(quick["pace"] != "slow", "{quick:#}");
+        let page = browser.json("/groups/half.json", |_| true).await;
+        (page["findings"][0]["reason"] == "slow" && quick["pace"] == "keepingUp").then_some(page)
+    })
+    .await;
+    assert!(page["consumedPerSecond"].as_f64() < page["producedPerSecond"].as_f64());
+    let is_summed = |page: &Value| page["consumers"]["lag"] == sent - sent / 4 + 1;
+    let first = browser.json("/cluster.json", is_summed).await;
+    assert_eq!(first["consumers"]["groups"][0]["name"], "half");
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_frozen_name_server_shows_and_only_brokers_have_a_page() {
+    let rig = TestCluster::start().await;
+    // It accepts connections, and that is all.
+    let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let frozen_address = frozen.local_addr().unwrap().to_string();
+    let list = format!("{};{frozen_address}", rig.name_server.address());
+    let admin = harness::admin_client_on(rig.client.clone(), list);
+    let browser = ConsoleClient::start_as(admin, console::ConsoleSettings::default()).await;
+    for path in ["/name-servers.json", "/cluster.json"] {
+        let rows = eventually(path, async || {
+            let (_, page) = browser.request(&format!("GET {path}"), "", "").await;
+            let page: Value = serde_json::from_str(page.split_once("\r\n\r\n")?.1).ok()?;
+            let rows = page["nameServers"].as_array()?.clone();
+            rows.iter().any(|row| row["brokers"] == 1).then_some(rows)
+        });
+        let mut silent = rows.await;
+        silent.retain(|row| row["answers"] == false);
+        assert_eq!(silent.len(), 1);
+        assert_eq!(silent[0]["address"], frozen_address);
+    }
+
+    let path = format!("/brokers/{}.json?search=brokername", rig.broker_address());
+    let is_there = |page: &Value| page["answers"] == true && page["config"].is_object();
+    let page = browser.json(&path, is_there).await;
+    assert_eq!(page["config"], json!({"brokerName": "broker-a"}));
+    let other = format!("GET /brokers/{frozen_address}");
+    assert_eq!(browser.request(&other, "", "").await.0, 404);
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn decided_transactions_are_not_pending() {
+    let rig = TestCluster::start().await;
+    let client = RecordingClient::new(rig.broker_address().parse().unwrap());
+    client.create_topic("orders", 1).await;
+    for id in ["A0", "A1", "A2"] {
+        let properties = format!("UNIQ_KEY\x01{id}\x02TRAN_MSG\x01true\x02PGROUP\x01shop\x02");
+        client.produce("orders", 0, id, &properties).await;
+    }
+    let (broker, half) = (rig.broker_address(), "RMQ_SYS_TRANS_HALF_TOPIC");
+    let last = eventually("the half messages", async || {
+        let (mut found, _) = rig.admin.pull(&broker, half, 0, 2, 1).await.ok()?;
+        found.pop()
+    })
+    .await;
+    let position = last.physical_offset.to_string();
+    let rollback = [
+        ("producerGroup", "shop"),
+        ("tranStateTableOffset", "2"),
+        ("commitLogOffset", &position),
+        ("commitOrRollback", "12"),
+    ];
+    client.ok(request_code::END_TRANSACTION, &rollback).await;
+    let browser = ConsoleClient::start(&rig, false).await;
+    let expected = json!([{"broker": "broker-a", "open": 2, "isUpperBound": false}]);
+    let is_counted = |page: &Value| page["transactions"] == expected;
+    browser.json("/waiting.json", is_counted).await;
     rig.stop().await;
 }

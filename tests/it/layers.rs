@@ -2,7 +2,7 @@
 //! cycles, and that errors have types.
 
 mod imports;
-mod source;
+pub(crate) mod source;
 mod string_errors;
 
 use std::collections::BTreeSet;
@@ -20,6 +20,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("protobuf-build", ""),
     ("protocol", ""),
     ("config", ""),
+    ("container", ""),
     ("runtime", ""),
     ("memory", "runtime"),
     ("controller", "protocol"),
@@ -27,7 +28,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("admin", "config protocol remoting"),
     (
         "namesrv",
-        "broker-raft config controller memory protocol remoting runtime",
+        "broker-raft config container controller memory protocol remoting runtime",
     ),
     ("grpc", "memory runtime"),
     ("store", "runtime"),
@@ -38,7 +39,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ),
     (
         "broker",
-        "admin broker-core broker-raft config controller grpc memory protocol remoting runtime store",
+        "admin broker-core broker-raft config container controller grpc memory protocol remoting runtime store",
     ),
     ("operator-core", "config protocol"),
     (
@@ -51,10 +52,14 @@ const ALLOWED: &[(&str, &str)] = &[
     ),
     ("backup", "store"),
     ("bench", "grpc protocol remoting"),
-    ("console", "admin config protocol remoting"),
+    ("health", "protocol"),
+    (
+        "console",
+        "admin config health operator-executor protocol remoting",
+    ),
     (
         "rocketctl",
-        "admin backup bench broker config console namesrv operator-core operator-executor protocol remoting store",
+        "admin backup bench broker config console container health namesrv operator-core operator-executor protocol remoting store",
     ),
 ];
 
@@ -62,7 +67,7 @@ const ALLOWED: &[(&str, &str)] = &[
 const FORBIDDEN: &[(&str, &str, &str)] = &[
     (
         "tokio hyper",
-        "protocol config controller store broker-raft operator-core",
+        "protocol config controller store broker-raft operator-core health",
         "it opens no socket and runs no task",
     ),
     (

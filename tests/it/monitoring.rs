@@ -197,6 +197,23 @@ async fn alerts_and_dashboards_use_metrics_that_exist() {
 }
 
 #[test]
+fn the_page_about_health_lists_every_finding() {
+    let mut table =
+        String::from("| Reason | Severity | Message | Remedy | Alert |\n|---|---|---|---|---|\n");
+    for reason in health::Reason::ALL {
+        let texts = reason.description();
+        let (severity, message) = (texts.severity, texts.template.replace("{}", "…"));
+        let link = |alert: &str| format!("[{alert}](monitoring.md#{})", alert.to_lowercase());
+        let (remedy, alert) = (texts.remedy, texts.alert.map(link).unwrap_or_default());
+        let _ = writeln!(
+            table,
+            "| `{reason:?}` | {severity:?} | {message} | {remedy} | {alert} |"
+        );
+    }
+    assert_section("docs/health.md", "findings", &table);
+}
+
+#[test]
 fn each_alert_has_a_section_that_says_what_to_do_and_a_test() {
     let alerts = alerts();
     let (page, tests) = (file("docs/monitoring.md"), file("tests/alerts/alerts.yaml"));
@@ -204,6 +221,12 @@ fn each_alert_has_a_section_that_says_what_to_do_and_a_test() {
     texts("alert", &alerts, &mut alert_names);
     texts("runbook", &alerts, &mut runbooks);
     assert_eq!(alert_names.len(), runbooks.len());
+    for alert in health::Reason::ALL
+        .iter()
+        .filter_map(|r| r.description().alert)
+    {
+        assert!(alert_names.contains(&alert), "{alert}");
+    }
     for (alert, runbook) in alert_names.iter().zip(runbooks) {
         assert!(page.contains(&format!("\n### {alert}\n")), "{alert}");
         let section = alert.to_lowercase();

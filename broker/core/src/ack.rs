@@ -7,6 +7,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
@@ -154,6 +155,23 @@ pub struct SendAck {
 }
 
 impl SendAck {
+    /// Counts this response, which was sent with `code` after `latency`.
+    #[inline]
+    pub fn record(&self, metrics: &BrokerMetrics, code: i32, latency: Duration) {
+        use SendAckPayload::{Batch, HalfMessage, Message, Waiting};
+
+        metrics.put_latency.record(latency);
+        // A task that waits counts its send itself.
+        if code != response_code::SUCCESS
+            && matches!(
+                self.payload,
+                Message | Batch(_) | HalfMessage(_) | Waiting(_)
+            )
+        {
+            metrics.failed_sends.record(code);
+        }
+    }
+
     /// For a task that waits for the records up to `end_phy_offset`, which it has appended in this
     /// epoch.
     pub fn with_notifier(
@@ -631,9 +649,7 @@ impl PendingSendAckTable {
                         (code, Some(remark))
                     });
                 writer.write(&mut out, &waiting.ack, code, remark, &mut ids);
-                self.metrics
-                    .put_latency
-                    .record(waiting.ack.received_at.elapsed());
+                (waiting.ack).record(&self.metrics, code, waiting.ack.received_at.elapsed());
             }
             if let Some(connection) = &group[0].connection {
                 connection.end_waiting(group.iter().map(|w| w.ack.request_bytes).sum());
@@ -659,8 +675,6 @@ fn count(bytes: usize) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn table() -> PendingSendAckTable {

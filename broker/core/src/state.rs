@@ -37,6 +37,7 @@ use crate::node::role::ReplicaRole;
 use crate::node::store_config::store_config;
 use crate::node::{BrokerLifecyclePhase, BrokerNode};
 use crate::pop::PopLeaseTable;
+use crate::quota::QuotaLimiter;
 use crate::replication::acting_state::ActingMasterState;
 use crate::replication::election::{FailoverAndHeartbeatState, is_synchronous, required_replicas};
 use crate::replication::ha_client::SharedHaClientStatus;
@@ -199,6 +200,20 @@ pub struct BrokerMetadata {
     pub users: Arc<AclUserManager>,
     /// Writes the JSON files.
     pub config_writer: Arc<ConfigFileWriter>,
+}
+
+impl BrokerMetadata {
+    /// The users that have a quota, then the topics, each by name.
+    pub fn quotas(&self) -> Vec<(String, Arc<QuotaLimiter>)> {
+        let topics = self.topics.table();
+        let of_topics = topics
+            .iter()
+            .filter_map(|topic| Some((topic.name().to_owned(), topic.quota.clone()?)));
+        let mut limiters = self.users.quotas();
+        limiters.extend(of_topics);
+        limiters.sort_by_cached_key(|(name, limiter)| (limiter.scope() as u8, name.clone()));
+        limiters
+    }
 }
 
 /// Connected clients.

@@ -73,7 +73,7 @@ impl<'a> SendAckWriter<'a> {
                 Some(answer) => {
                     writer.write(out, &answer, answer.response_code, None, ids);
                     let took = self.now.saturating_duration_since(answer.received_at);
-                    broker.node.metrics.put_latency.record(took);
+                    answer.record(&broker.node.metrics, answer.response_code, took);
                 }
                 None => self.has_queued_acks = true,
             }

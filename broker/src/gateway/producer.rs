@@ -168,14 +168,13 @@ impl GrpcGateway {
                     None => send.response_code = response_code::FLUSH_DISK_TIMEOUT,
                 }
             }
-            match send.durability.wait(broker, send.bytes, received).await {
-                Ok(()) if send.response_code == response_code::SUCCESS => {}
-                Ok(()) => {
-                    entries[send.response_entry_index] =
-                        failed(RequestError::new(send.response_code, "").into())
-                }
-                Err(refused) => entries[send.response_entry_index] = failed(refused.into()),
-            }
+            let error = match send.durability.wait(broker, send.bytes, received).await {
+                Ok(()) if send.response_code == response_code::SUCCESS => continue,
+                Ok(()) => RequestError::new(send.response_code, ""),
+                Err(refused) => refused,
+            };
+            broker.node.metrics.failed_sends.record(error.code);
+            entries[send.response_entry_index] = failed(error.into());
         }
         if !delay.is_zero() {
             Box::pin(tokio::time::sleep_until(received + delay)).await;
@@ -435,7 +434,10 @@ fn append(
         }
         let ack_epoch = broker.pending_send_acks.epoch();
         let stored = appender.put(buffers, &request).map_err(|rejection| {
-            broker.node.stats.put_failed();
+            broker.node.metrics.failed_sends.record(match &rejection {
+                SendNotAppendedReason::Refused(refused) => refused.code,
+                SendNotAppendedReason::Deferred(_) => response_code::SYSTEM_BUSY,
+            });
             match rejection {
                 _ if broker.metadata.topics.is_system_topic(&name) => system_topic(),
                 SendNotAppendedReason::Refused(refused) => refused.into(),

@@ -24,6 +24,8 @@ pub(super) struct ConsumerLag {
     pub(super) topic: String,
     /// Whether these are messages that were popped before, and are delivered again.
     pub(super) is_retry_topic: bool,
+    /// The sum of the committed offsets; `None` for lite topics, which come and go.
+    pub(super) committed_offset_sum: Option<i64>,
     /// Messages that no consumer has got yet.
     pub(super) ready_message_count: i64,
     /// Messages that consumers have got, but not acknowledged.
@@ -95,6 +97,7 @@ fn of_lite_topics(broker: &BrokerState, group: String) -> Option<ConsumerLag> {
     Some(ConsumerLag {
         group,
         is_retry_topic: false,
+        committed_offset_sum: None,
         ready_message_count: lag.unacked_message_count - lag.in_flight_message_count,
         in_flight_message_count: lag.in_flight_message_count,
         oldest_unacked_age_ms: lag.failed_read.is_none().then_some(age_ms),
@@ -163,7 +166,7 @@ fn measure(
     // As in its statistics, a group that pulls from a topic has all of its queues to read.
     let reads_all_queues = leases.is_none()
         && (committed.is_some() || ConsumerGroupTopicsSnapshot::of(broker, group).assigns_queues());
-    let (mut ready, mut in_flight) = (0, 0);
+    let (mut committed_sum, mut ready, mut in_flight) = (0_i64, 0, 0);
     let mut firsts = OldestUnackedAndUnreadMessages::default();
     for id in 0..config.write_queue_nums.max(config.read_queue_nums) {
         let (_, end) = broker.store.offset_range(stored, id).ok()?;
@@ -189,6 +192,7 @@ fn measure(
             // The group has not begun to consume this queue. Upstream counts nothing, either.
             (None, None) => continue,
         };
+        committed_sum = committed_sum.saturating_add(done);
         in_flight += handed_out;
         ready += (end - next).max(0);
         firsts.unacknowledged.add(broker, stored, id, done, end);
@@ -198,6 +202,7 @@ fn measure(
         group: group.to_owned(),
         topic: topic.to_owned(),
         is_retry_topic: topic_kind != PopSourceTopicKind::Topic,
+        committed_offset_sum: Some(committed_sum),
         ready_message_count: ready,
         in_flight_message_count: in_flight,
         oldest_unacked_age_ms: None,

@@ -10,6 +10,7 @@ use remoting::metrics::{MetricLabels, MetricsPage};
 
 use super::upstream_metrics;
 use crate::context::BrokerContext;
+use crate::health;
 use crate::replication::ha;
 
 /// The response of `/metrics`. May read from disk.
@@ -44,10 +45,12 @@ pub(super) fn text(context: &BrokerContext) -> String {
         "bytes of stored messages",
         stats.put_size_total(),
     );
-    page.counter(
+    page.counters(
         "rocketmq_broker_put_failed",
-        "sends refused or failed",
-        stats.put_failed_total(),
+        "sends that did not get SEND_OK, by status; OTHER stands for mistakes of clients",
+        (broker.node.metrics.failed_sends.by_status())
+            .map(|(status, count)| (vec![("status", status.to_owned())], count))
+            .collect(),
     );
     page.requests(
         "rocketmq_broker_requests",
@@ -181,6 +184,7 @@ pub(super) fn text(context: &BrokerContext) -> String {
         "1 after a failed write or fdatasync, until the restart",
         broker.store.poisoned().is_some(),
     );
+    replicas(&mut page, context);
     match context.dledger.get() {
         Some(group) => group.write_metrics(&mut page),
         None => ha::write_metrics(&mut page, broker),
@@ -188,6 +192,31 @@ pub(super) fn text(context: &BrokerContext) -> String {
     upstream_metrics::add(&mut page, broker);
     process(&mut page, broker.node.boot_timestamp);
     page.text()
+}
+
+/// Only a master reports the replicas of its group.
+fn replicas(page: &mut MetricsPage, context: &BrokerContext) {
+    let counts = health::replica_counts(context);
+    for (name, help, count) in [
+        (
+            "rocketmq_broker_expected_replicas",
+            "on a master: brokers that its group should have, with itself",
+            counts.expected,
+        ),
+        (
+            "rocketmq_broker_required_replicas",
+            "on a master: brokers that must be in sync for a send to succeed, with itself",
+            counts.required,
+        ),
+        (
+            "rocketmq_broker_in_sync_replicas",
+            "on a master: brokers of its group that are in sync, with itself",
+            counts.in_sync,
+        ),
+    ] {
+        let row = (counts.in_sync > 0).then(|| (MetricLabels::new(), count));
+        page.gauges(name, help, row.into_iter().collect());
+    }
 }
 
 /// TLS and access control.

@@ -18,15 +18,8 @@ pub(super) struct QuotaMetricSeries {
 
 /// All limits: those of users, then those of topics, each by name.
 pub(super) fn series(broker: &BrokerState) -> Vec<QuotaMetricSeries> {
-    let topics = broker.metadata.topics.table();
-    let of_topics = topics
-        .iter()
-        .filter_map(|topic| Some((topic.name().to_owned(), topic.quota.clone()?)));
-    let mut limiters = broker.metadata.users.quotas();
-    limiters.extend(of_topics);
-    limiters.sort_by_cached_key(|(name, limiter)| (limiter.scope() as u8, name.clone()));
     let mut all = Vec::new();
-    for (name, limiter) in limiters {
+    for (name, limiter) in broker.metadata.quotas() {
         all.extend(
             limiter
                 .quota()

@@ -5,7 +5,7 @@
 //! They are made of counters that the broker has anyway, so a send does no more work for them.
 //! docs/monitoring.md lists what differs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use broker_core::BrokerState;
 use broker_core::client::ClientChannelInfo;
@@ -20,6 +20,9 @@ use remoting::metrics::{MetricLabels, MetricsPage};
 
 use super::lag::{self, ConsumerLag};
 use super::quotas;
+
+/// Every Java client is a member of this producer group, also one that only consumes.
+const CLIENT_INNER_PRODUCER_GROUP: &str = "CLIENT_INNER_PRODUCER";
 
 pub(super) fn add(page: &mut MetricsPage, broker: &BrokerState) {
     let mut limit = MetricCardinalityLimit::new(broker);
@@ -178,6 +181,14 @@ fn connections(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricC
         "connections of producers, once for each of their groups",
         count(producers.values().flatten().map(client)),
     );
+    let clients = (producers.iter())
+        .filter(|(group, _)| **group != CLIENT_INNER_PRODUCER_GROUP)
+        .flat_map(|(_, members)| members.iter().map(|info| &info.client_id));
+    page.gauge(
+        "rocketmq_broker_producers",
+        "clients that send to this broker, each counted once",
+        BTreeSet::from_iter(clients).len(),
+    );
     let groups = broker.clients.consumers.all();
     let consumers = groups.iter().flat_map(|(group, members)| {
         let mode = match members.consume_type() {
@@ -230,6 +241,11 @@ fn consumers(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCar
         "rocketmq_consumer_lag_latency_milliseconds",
         "age of the first message that a group has not acknowledged; 0 without such a message",
         rows(|b| b.oldest_unacked_age_ms),
+    );
+    page.gauges(
+        "rocketmq_consumer_committed_offset",
+        "sum of the offsets that a group has committed; its slope is the rate of consumption",
+        rows(|b| b.committed_offset_sum),
     );
     page.gauges(
         "rocketmq_consumer_ready_messages",

@@ -160,10 +160,11 @@ pub(crate) fn update_broker_config(
             "listenPort is registered at once, but the broker listens on {port} until it restarts"
         ));
     }
+    // Values may be passwords.
+    let keys = Vec::from_iter(dynamic.iter().chain(&at_start).map(|(key, _)| *key));
     tracing::info!(
-        ?dynamic,
-        ?at_start,
-        ?remarks,
+        keys = keys.join(","),
+        remarks = (!remarks.is_empty()).then(|| remarks.join("; ")),
         "the configuration was updated by request"
     );
     let response = RemotingCommand::response(response_code::SUCCESS);

@@ -90,6 +90,12 @@ pub(crate) fn get_broker_consume_stats(
             }
             of_group.push(stats);
         }
+        if !only_ordered && let Some(lag) = LiteConsumerGroupLag::of(broker, &group, 0) {
+            of_group.push(ConsumeStats {
+                lite_lag: Some(lag.unacked_message_count),
+                ..ConsumeStats::default()
+            });
+        }
         list.consume_stats_list
             .push(BTreeMap::from([(group, of_group)]));
     }

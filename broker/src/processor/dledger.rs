@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use broker_core::node::settings::{id_of, name_of};
+use broker_core::node::settings::{display_name, id_of};
 use broker_raft::entry::{Membership, RaftMembershipChange};
 use broker_raft::member::{self, RaftRole};
 use protocol::header::{
@@ -26,18 +26,25 @@ fn group(broker: &BrokerContext) -> Result<&DLedgerHandle, RequestError> {
 }
 
 fn member(name: &str) -> Result<u64, RequestError> {
-    id_of(name)
-        .ok_or_else(|| RequestError::system_error(format!("{name} is no member's name: nK is")))
+    id_of(name).ok_or_else(|| {
+        RequestError::system_error(format!("{name} is not the id of a member, such as n0"))
+    })
 }
 
 fn refused(group: &DLedgerHandle, why: &member::RaftAdminRequestError) -> RequestError {
-    if *why != member::RaftAdminRequestError::NotLeader {
-        return RequestError::system_error(why.to_string());
+    use member::RaftAdminRequestError::{Lagging, Member, NotLeader, Unfit};
+    if *why != NotLeader {
+        let mut text = why.to_string();
+        // Users never see the ids of Raft.
+        if let (Member(id) | Lagging { id, .. } | Unfit(id), Some(own)) = (why, group.status()) {
+            text = text.replace(&format!("member {id}"), &display_name(own.id, *id));
+        }
+        return RequestError::system_error(text);
     }
     let leader = group
         .status()
-        .and_then(|s| s.role.leader)
-        .map_or_else(|| "nobody".to_owned(), name_of);
+        .and_then(|s| Some(display_name(s.id, s.role.leader?)))
+        .unwrap_or_else(|| "nobody".to_owned());
     RequestError::new(
         response_code::SERVICE_NOT_AVAILABLE,
         format!("{why}: {leader} does"),

@@ -49,7 +49,10 @@ pub(crate) fn clean_unused_topic(
             || broker.metadata.topics.is_system_topic(topic)
             || store::is_light_queue(topic)
     });
-    tracing::info!(?unused, "cleaning unused topics");
+    tracing::info!(
+        topics = protocol::wording::and_list(&unused),
+        "deleting the queues of unused topics"
+    );
     confirm_deletion(broker, || delete_topics(broker, unused.into_iter()))?;
     ok()
 }

@@ -6,12 +6,15 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use broker_core::node::metrics::LatencyHistogram;
 use protocol::body::KVTable;
+use protocol::health::HEALTH_REPORT_FIELD;
 use protocol::{RemotingCommand, VERSION};
 
 use super::handler::{RequestHandlerResult, ok_json};
 use crate::context::BrokerContext;
+use crate::health;
 
 /// Name of the version in [`VERSION`], as tools print it.
 const VERSION_DESC: &str = "V4_9_8";
@@ -51,9 +54,9 @@ pub(crate) fn get_broker_runtime_info(
     context: &Arc<BrokerContext>,
     _request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    ok_json(&KVTable {
-        table: table(context),
-    })
+    let report = serde_json::json!(health::report(context)).to_string();
+    let table = table(context);
+    Ok(ok_json(&KVTable { table })?.with_ext(HEALTH_REPORT_FIELD, report))
 }
 
 fn table(context: &BrokerContext) -> BTreeMap<String, String> {
@@ -88,6 +91,9 @@ fn table(context: &BrokerContext) -> BTreeMap<String, String> {
     );
     put("brokerVersion", VERSION.to_string());
     put("brokerVersionDesc", VERSION_DESC.to_owned());
+    if let Some(pod) = broker_core::node::settings::own_pod() {
+        put("podName", pod);
+    }
     // Our own key. The two above name the upstream release whose features are served.
     put("rocketClusterVersion", env!("CARGO_PKG_VERSION").to_owned());
     let is_active = broker.node.is_master() || broker.acting_master.is_acting();
@@ -102,6 +108,13 @@ fn table(context: &BrokerContext) -> BTreeMap<String, String> {
             put(key, text);
         }
     }
+
+    // Our own key. The offsets of the half topic give only an upper bound.
+    let half_end = store.max_offset(TRANS_HALF_TOPIC, 0);
+    put(
+        "openTransactions",
+        broker.half_messages.count(half_end).to_string(),
+    );
 
     put("putTps", stats.put_tps().to_string());
     put("getFoundTps", stats.get_found_tps().to_string());
@@ -125,10 +138,9 @@ fn table(context: &BrokerContext) -> BTreeMap<String, String> {
             }
         ),
     );
-    put(
-        "putMessageFailedTimes",
-        stats.put_failed_total().to_string(),
-    );
+    let failed_sends = broker.node.metrics.failed_sends.by_status();
+    let failed_sends: u64 = failed_sends.map(|(_, count)| count).sum();
+    put("putMessageFailedTimes", failed_sends.to_string());
     let latency = &broker.node.metrics.put_latency;
     put("putMessageEntireTimeMax", latency.max_ms().to_string());
     put("putMessageDistributeTime", put_time_distribution(latency));

@@ -97,7 +97,7 @@ pub(super) fn send(
             {
                 return connection.defer_request(delay);
             }
-            broker.node.stats.put_failed();
+            broker.node.metrics.failed_sends.record(refused.code);
             refused.write_send(broker, request, out);
         }
     }
@@ -205,11 +205,8 @@ fn respond_when_registered(
                 ids,
             );
             connection.send_encoded(&out);
-            broker
-                .node
-                .metrics
-                .put_latency
-                .record(response.received_at.elapsed());
+            let latency = response.received_at.elapsed();
+            response.record(&broker.node.metrics, response.response_code, latency);
         } else if let Some(reason) = broker.store.poisoned() {
             broker.pending_send_acks.fail_all(&reason);
         }

@@ -99,7 +99,13 @@ fn create_or_change(
     add_defaults(broker, &mut config);
     validate_config(&config).map_err(|error| invalid(error.to_string()))?;
     check_quota(broker, request, name, Some(&config))?;
-    tracing::info!(topic = name, ?config, "create or change a topic");
+    tracing::info!(
+        topic = name,
+        read_queues = config.read_queue_nums,
+        write_queues = config.write_queue_nums,
+        perm = config.perm,
+        "saving the settings of a topic"
+    );
     broker
         .metadata
         .topics

@@ -182,7 +182,7 @@ impl Episode {
     }
 
     /// A name server that is cut off from the brokers alone keeps its routes: see
-    /// `docs/limitations.md`.
+    /// `docs/client-failover.md`.
     pub(crate) fn may_hide_fault_from_name_server(&self) -> bool {
         let is_broker = |id: &ServerId| id.group().is_some();
         self.faults().count() > 1

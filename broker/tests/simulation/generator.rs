@@ -291,7 +291,7 @@ impl EpisodeGenerator<'_> {
     }
 
     /// The name servers get volumes from before a slave fell behind. That slave must know that it
-    /// has: see `docs/limitations.md`.
+    /// has: see `docs/failover.md`.
     fn rollback_of_controller(&mut self) -> Vec<Fault> {
         let (name_servers, slave) = (self.topology.name_servers(), self.slave());
         let for_each = |fault: fn(ServerId) -> Fault, ids: &[ServerId]| {

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use protocol::body::*;
 use protocol::header::*;
+use protocol::health::HEALTH_REPORT_FIELD;
 use protocol::{RemotingCommand, request_code, response_code};
 
-use crate::client::{AdminClient, header, parse_properties, properties_text, request};
+use crate::client::{AdminClient, body, header, parse_properties, properties_text, request};
 use crate::error::Result;
 use crate::runtime_info::BrokerRuntimeInfo;
 
@@ -27,7 +28,12 @@ impl AdminClient {
     /// The state and the statistics of a broker.
     pub async fn broker_runtime_info(&self, broker: &str) -> Result<BrokerRuntimeInfo> {
         let request = RemotingCommand::request(request_code::GET_BROKER_RUNTIME_INFO);
-        Ok(self.json::<KVTable>(broker, request).await?.table.into())
+        let response = self.call(broker, request).await?;
+        let report = response.ext(HEALTH_REPORT_FIELD);
+        Ok(BrokerRuntimeInfo {
+            health: report.and_then(|report| serde_json::from_str(report).ok()),
+            ..body::<KVTable>(broker, &response)?.table.into()
+        })
     }
 
     /// The messages that wait for their delivery time, by topic. Brokers without timers refuse

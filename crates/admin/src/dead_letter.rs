@@ -1,15 +1,26 @@
-//! Resends messages that a group has failed to consume.
+//! Counts and resends messages that a group has failed to consume.
 
+use futures::future::try_join_all;
 use protocol::body::*;
-use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::message::{property, push_property};
 
 use crate::client::AdminClient;
 use crate::error::{AdminError, Result};
 use crate::message::{MAX_CONTENT, MessageExt};
+use crate::names::route_brokers;
 use crate::produce::{SendResult, publish_queues, send_to};
+use crate::trend::DeadLetterSummary;
 
 impl AdminClient {
+    /// The dead letters of a group on all brokers.
+    pub(crate) async fn dead_letter_summary(&self, group: &str) -> Result<DeadLetterSummary> {
+        let topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
+        let brokers = route_brokers(&self.topic_route(&topic).await?.unwrap_or_default());
+        let stats = brokers.values().map(|at| self.topic_stats(at, &topic));
+        Ok(DeadLetterSummary::of(&try_join_all(stats).await?))
+    }
+
     /// Sends a copy of a dead letter or a retry as `producer`: to the retry topic of `only_group`,
     /// or without one to its original topic, where all groups get it. The dead letter stays.
     ///

@@ -11,12 +11,16 @@ use protocol::version_name;
 use serde::Serialize;
 
 use crate::client::AdminClient;
-use crate::diagnosis::{ConsumerDiagnosisFinding, ConsumerDiagnosisInput, findings};
+use crate::diagnosis::{
+    ConsumerDiagnosisFinding, ConsumerDiagnosisInput, findings, has_recent_retries, longest_wait_ms,
+};
 use crate::error::{Result, UnresponsiveBrokers};
 use crate::lite::LiteTopicLagSummary;
 use crate::message::MessageExt;
+use crate::names::client_address;
 use crate::produce::now_ms;
 use crate::progress::QueueProgressRow;
+use crate::trend::{ConsumerGroupHistory, ConsumerGroupTrend, ConsumerPace, DeadLetterSummary};
 
 /// Members that are asked about themselves.
 const MAX_QUERIED_CONSUMERS: usize = 32;
@@ -40,6 +44,10 @@ pub struct ConsumerGroupBrokerReports {
     pub config_by_broker: BTreeMap<String, SubscriptionGroupConfig>,
     /// The members on each broker that has responded.
     pub connections_by_broker: BTreeMap<String, Option<ConsumerConnection>>,
+    /// The samples of the offsets so far, with the current one. Empty if a broker is missing.
+    pub history: ConsumerGroupHistory,
+    /// `None` if a broker has not told.
+    pub dead_letters: Option<DeadLetterSummary>,
     /// Brokers that have not reported the progress or the settings.
     pub unresponsive_brokers: UnresponsiveBrokers,
 }
@@ -54,9 +62,14 @@ pub struct ConsumerGroupDescription {
     pub members: Option<Vec<ConnectedConsumerRow>>,
     /// Some members do not report which queues they read.
     pub reports_missing: bool,
-    /// Some members report failures. Only a second sample shows whether these block a queue.
+    /// Messages wait or fail, and only further samples can tell why.
     #[serde(skip)]
-    pub has_failures: bool,
+    pub needs_more_samples: bool,
+    /// Its rates, and whether it keeps up.
+    #[serde(flatten)]
+    pub rates: ConsumerGroupTrend,
+    /// `None` if a broker has not told.
+    pub dead_letters: Option<DeadLetterSummary>,
     /// `CLUSTERING` or `BROADCASTING`.
     pub model: Option<String>,
     /// Whether the members push, pull or pop.
@@ -140,7 +153,7 @@ impl ConsumerGroupBrokerReports {
             .zip(&reports)
             .map(|((_, client), report)| ConnectedConsumerRow {
                 client_id: client.client_id.clone(),
-                address: client.client_addr.clone(),
+                address: client_address(&client.client_addr).to_owned(),
                 language: client.language.name().to_owned(),
                 version: version_name(client.version),
                 queues: report.as_ref().map(|info| info.mq_table.len()),
@@ -148,6 +161,7 @@ impl ConsumerGroupBrokerReports {
             .collect();
         let reports: BTreeMap<_, _> = clients.into_keys().cloned().zip(reports).collect();
         for row in &mut self.queue_progress {
+            row.moved = self.history.has_moved(&row.queue);
             row.member = reports.iter().find_map(|(client, report)| {
                 let reads = report.as_ref()?.mq_table.contains_key(&row.queue);
                 reads.then(|| client.clone())
@@ -162,9 +176,25 @@ impl ConsumerGroupBrokerReports {
         let first = self.connections_by_broker.values().flatten().next();
         let responded = !self.connections_by_broker.is_empty();
         let tags = tags.into_iter().map(Option::unwrap_or_default);
+        let (now_ms, rates) = (now_ms(), self.history.trend());
+        let reports_failures = (reports.values().flatten())
+            .flat_map(|info| info.status_table.values())
+            .any(|status| status.consume_failed_tps > 0.0);
+        let is_suspect = reports_failures
+            || longest_wait_ms(&self.queue_progress).is_some()
+            || has_recent_retries(&self.queue_progress, now_ms);
         Some(ConsumerGroupDescription {
+            needs_more_samples: is_suspect
+                && rates.pace == ConsumerPace::Unknown
+                && !reports.is_empty()
+                && lite.is_none()
+                && self.unresponsive_brokers.silent.is_empty(),
+            rates,
+            dead_letters: self.dead_letters,
             findings: findings(&ConsumerDiagnosisInput {
-                now_ms: now_ms(),
+                now_ms,
+                trend: rates,
+                dead_letters: self.dead_letters.unwrap_or_default(),
                 model: first.map(|connection| connection.message_model),
                 running_info_by_client: responded.then_some(&reports),
                 consume_disabled_brokers: &Vec::from_iter(self.config_by_broker.into_keys()),
@@ -175,11 +205,6 @@ impl ConsumerGroupBrokerReports {
             }),
             members: responded.then_some(members),
             reports_missing: reports.values().any(Option::is_none),
-            has_failures: reports
-                .values()
-                .flatten()
-                .flat_map(|info| info.status_table.values())
-                .any(|status| status.consume_failed_tps > 0.0),
             model: first.map(|connection| connection.message_model.to_string()),
             consume_type: first.map(|connection| connection.consume_type.to_string()),
             subscriptions,
@@ -206,12 +231,12 @@ impl ConsumerGroupBrokerReports {
 }
 
 impl AdminClient {
-    /// Describes a group; `None` if no broker has it. `before` has the queues of a previous
-    /// description, if there is one. A broker that fails is reported in the result.
+    /// Describes a group; `None` if no broker has it. Each call adds a sample to `history`,
+    /// which must be that of this group. A broker that fails is reported in the result.
     pub async fn describe_group(
         &self,
         group: &str,
-        before: &[QueueProgressRow],
+        history: &mut ConsumerGroupHistory,
     ) -> Result<Option<ConsumerGroupDescription>> {
         let mut snapshot = ConsumerGroupBrokerReports {
             master_address_by_broker: self.masters(None).await?,
@@ -224,7 +249,10 @@ impl AdminClient {
                 self.subscription_group(address, group),
             )
         });
-        let responses = join_all(requests).await;
+        let asked_at_ms = now_ms();
+        let (responses, dead_letters) =
+            join(join_all(requests), self.dead_letter_summary(group)).await;
+        snapshot.dead_letters = dead_letters.ok();
         for (broker, (progress, members, config)) in
             snapshot.master_address_by_broker.keys().zip(responses)
         {
@@ -234,10 +262,7 @@ impl AdminClient {
             }
             match progress {
                 Ok(progress) => {
-                    snapshot.queue_progress.extend(progress.rows(|queue| {
-                        let row = before.iter().find(|row| row.queue == *queue)?;
-                        Some(row.consumer_offset)
-                    }));
+                    snapshot.queue_progress.extend(progress.rows());
                     snapshot.stats.push(progress.stats);
                 }
                 Err(error) => snapshot
@@ -252,6 +277,10 @@ impl AdminClient {
             if let Ok(Some(config)) = config {
                 snapshot.config_by_broker.insert(broker.clone(), config);
             }
+        }
+        if snapshot.stats.len() == snapshot.master_address_by_broker.len() {
+            history.record(snapshot.stats.iter().map(|stats| (asked_at_ms, stats)));
+            snapshot.history = history.clone();
         }
         let description = snapshot.describe(
             |broker, client| async move {

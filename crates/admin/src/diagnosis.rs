@@ -1,12 +1,14 @@
 //! Why a consumer group does not consume, or not everything.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use protocol::body::{ConsumerRunningInfo, MessageModel, MessageQueue, SubscriptionData};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use serde::Serialize;
 
 use crate::progress::QueueProgressRow;
+use crate::trend::{ConsumerGroupTrend, ConsumerPace, DeadLetterSummary, MIN_PACE_WINDOW};
 
 /// A consumer that has done nothing for this time although it could is reported (upstream:
 /// `ConsumerRunningInfo.analyzeProcessQueue`).
@@ -49,8 +51,27 @@ impl std::fmt::Display for ConsumerDiagnosisFinding {
 
 /// All sentences, for translations.
 pub const DIAGNOSIS_TEXTS: &[&str] = &[
-    SILENT, OFFLINE, DISABLED, DIFFERENT, UNREAD, IDLE, UNLOCKED, FAILING, FAILED, BLOCKED, PAUSED,
-    FILTERED, RETRYING,
+    SILENT,
+    OFFLINE,
+    DISABLED,
+    DIFFERENT,
+    UNREAD,
+    IDLE,
+    UNLOCKED,
+    FAILING,
+    FAILED,
+    BLOCKED,
+    PAUSED,
+    FILTERED,
+    RETRYING,
+    SLOW,
+    STALLED,
+    CATCHING_UP,
+    BEHIND,
+    HELD,
+    RETRIES_OFTEN,
+    NEW_DEAD_LETTERS,
+    OLD_DEAD_LETTERS,
 ];
 
 const SILENT: &str =
@@ -68,10 +89,22 @@ const BLOCKED: &str =
 const PAUSED: &str =
     "{} has not asked for messages of {} for {} s. It is paused, or is waiting for its own code.";
 const FILTERED: &str = "None of the newest messages of {} has a tag that the group wants. It wants {}; the messages have {}.";
-const RETRYING: &str = "{} messages have failed and wait to be consumed again.";
+const RETRYING: &str = "Failed messages that wait to be consumed again: {}.";
+const SLOW: &str = "The group is slower than its producers: it consumes {} messages a second, and they send {}. Add members or threads, make its code faster, or check its quota.";
+const STALLED: &str = "Members are connected and messages wait, but no offset is committed. Their code hangs, or does not acknowledge messages.";
+const CATCHING_UP: &str =
+    "The group is catching up: it consumes {} messages a second, and its producers send {}.";
+const BEHIND: &str =
+    "The oldest message has waited for {} s. It is not clear yet whether the group is catching up.";
+const HELD: &str = "The offset of {} does not move. One message that is not acknowledged holds it, even if later ones are done.";
+const RETRIES_OFTEN: &str = "Consumers fail with many messages: {} a second are retried. They become dead letters after too many failures.";
+const NEW_DEAD_LETTERS: &str = "The group has given up on a message in the last ten minutes. Dead letters: {}. Fix the consumer, then resend them.";
+const OLD_DEAD_LETTERS: &str = "Dead letters from earlier failures: {}.";
 
 pub(crate) struct ConsumerDiagnosisInput<'a> {
     pub(crate) now_ms: i64,
+    pub(crate) trend: ConsumerGroupTrend,
+    pub(crate) dead_letters: DeadLetterSummary,
     pub(crate) model: Option<MessageModel>,
     /// Connected clients, with their own reports; `None` if a client gives none, as those that
     /// speak gRPC. `None` as a whole if no broker has answered.
@@ -160,16 +193,86 @@ pub(crate) fn findings(evidence: &ConsumerDiagnosisInput<'_>) -> Vec<ConsumerDia
             found.push(finding("filtered", Note, FILTERED, values));
         }
     }
-    let retries: i64 = evidence
-        .queues
-        .iter()
-        .filter(|queue| queue.queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
-        .map(|queue| queue.lag)
-        .sum();
+    if !members.is_empty() && evidence.model != Some(MessageModel::Broadcasting) {
+        pace(evidence, &mut found);
+    }
+    failures(evidence, &mut found);
+    found.sort_by_key(|finding| finding.level != Problem);
+    found
+}
+
+fn is_retry(row: &QueueProgressRow) -> bool {
+    row.queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
+}
+
+/// The age of the oldest message that waits, if that is more than the delay of a commit explains.
+pub(crate) fn longest_wait_ms(queues: &[QueueProgressRow]) -> Option<i64> {
+    let behind = queues.iter().filter(|row| row.lag > 0 && !is_retry(row));
+    let longest = behind.filter_map(|row| row.lag_ms).max()?;
+    (Duration::from_millis(longest.unsigned_abs()) > MIN_PACE_WINDOW).then_some(longest)
+}
+
+pub(crate) fn has_recent_retries(queues: &[QueueProgressRow], now_ms: i64) -> bool {
+    let is_recent = |at: i64| now_ms - at < IDLE_MS;
+    let mut retries = queues.iter().filter(|row| is_retry(row));
+    retries.any(|row| row.lag > 0 || row.last_consumed_ms.is_some_and(is_recent))
+}
+
+fn rate_text(per_second: Option<f64>) -> String {
+    let rate = per_second.unwrap_or(0.0);
+    format!("{rate:.*}", usize::from(rate < 100.0))
+}
+
+/// What the offsets say about connected members. This needs no report of theirs.
+fn pace(evidence: &ConsumerDiagnosisInput<'_>, found: &mut Vec<ConsumerDiagnosisFinding>) {
+    use ConsumerDiagnosisSeverity::{Note, Problem};
+
+    let trend = evidence.trend;
+    let rates = [trend.consumed_per_second, trend.produced_per_second].map(rate_text);
+    let is_explained = found.iter().any(|finding| finding.level == Problem);
+    let waited = longest_wait_ms(evidence.queues).map(|ms| (ms / 1000).to_string());
+    match (trend.pace, waited) {
+        (ConsumerPace::Slow, _) => found.push(finding("slow", Problem, SLOW, rates)),
+        (ConsumerPace::CatchingUp, _) => {
+            found.push(finding("catchingUp", Note, CATCHING_UP, rates));
+        }
+        _ if is_explained => {}
+        (ConsumerPace::Stalled, _) => found.push(finding("stalled", Problem, STALLED, [])),
+        (ConsumerPace::Unknown, Some(waited)) => {
+            found.push(finding("behind", Note, BEHIND, [waited]));
+        }
+        (ConsumerPace::Unknown | ConsumerPace::KeepingUp, _) => {
+            let is_held = |row: &&QueueProgressRow| {
+                row.moved == Some(false) && row.lag_ms.is_some_and(|ms| ms > IDLE_MS)
+            };
+            let held = evidence.queues.iter().filter(is_held);
+            let held: Vec<String> = held.map(|row| name(&row.queue)).collect();
+            if !held.is_empty() {
+                found.push(finding("offsetHeld", Note, HELD, [list(held)]));
+            }
+        }
+    }
+}
+
+/// Retries and dead letters.
+fn failures(evidence: &ConsumerDiagnosisInput<'_>, found: &mut Vec<ConsumerDiagnosisFinding>) {
+    use ConsumerDiagnosisSeverity::{Note, Problem};
+
+    if evidence.trend.retries_often && found.iter().all(|known| known.reason != "failing") {
+        let rate = rate_text(evidence.trend.retried_per_second);
+        found.push(finding("failing", Problem, RETRIES_OFTEN, [rate]));
+    }
+    let retries = evidence.queues.iter().filter(|row| is_retry(row));
+    let retries: i64 = retries.map(|row| row.lag).sum();
     if retries > 0 {
         found.push(finding("retrying", Note, RETRYING, [retries.to_string()]));
     }
-    found
+    let count = [evidence.dead_letters.count.to_string()];
+    if evidence.dead_letters.is_recent(evidence.now_ms) {
+        found.push(finding("deadLetters", Problem, NEW_DEAD_LETTERS, count));
+    } else if evidence.dead_letters.count > 0 {
+        found.push(finding("deadLetters", Note, OLD_DEAD_LETTERS, count));
+    }
 }
 
 fn different_subscriptions(
@@ -381,6 +484,8 @@ mod tests {
             .collect();
         let evidence = ConsumerDiagnosisInput {
             now_ms: NOW,
+            trend: ConsumerGroupTrend::default(),
+            dead_letters: DeadLetterSummary::default(),
             model: Some(MessageModel::Clustering),
             running_info_by_client: Some(&members),
             consume_disabled_brokers: &[],
@@ -393,6 +498,63 @@ mod tests {
             .iter()
             .map(|found| found.reason)
             .collect()
+    }
+
+    #[test]
+    fn the_offsets_diagnose_members_that_report_nothing() {
+        use ConsumerPace::{CatchingUp, KeepingUp, Slow, Stalled, Unknown};
+
+        let diagnose = |members: usize, pace, retries_often, dead_at: Option<i64>| {
+            let members = (0..members).map(|id| (id.to_string(), None)).collect();
+            let waiting = QueueProgressRow {
+                lag_ms: Some(90_000),
+                ..queue(0, 1_024, Some(false))
+            };
+            findings(&ConsumerDiagnosisInput {
+                now_ms: NOW,
+                trend: ConsumerGroupTrend {
+                    produced_per_second: Some(11.0),
+                    consumed_per_second: Some(5.5),
+                    retried_per_second: Some(2.0),
+                    pace,
+                    retries_often,
+                },
+                dead_letters: DeadLetterSummary {
+                    count: dead_at.map_or(0, |_| 3),
+                    newest_ms: dead_at,
+                },
+                model: Some(MessageModel::Clustering),
+                running_info_by_client: Some(&members),
+                consume_disabled_brokers: &[],
+                unresponsive_brokers: &[],
+                queues: &[waiting],
+                subscriptions: &[],
+                newest_tags_by_topic: &BTreeMap::new(),
+            })
+        };
+        let summary = |found: Vec<ConsumerDiagnosisFinding>| {
+            let texts = found.iter().map(|f| format!("{:?} {}", f.level, f.reason));
+            texts.collect::<Vec<_>>().join(", ")
+        };
+        assert_eq!(diagnose(1, Slow, false, None)[0].values, ["5.5", "11.0"]);
+        for (members, pace, expected) in [
+            (1, Slow, "Problem slow"),
+            (1, Stalled, "Problem stalled"),
+            (0, Stalled, "Problem noMember"),
+            (1, CatchingUp, "Note catchingUp"),
+            (1, Unknown, "Note behind"),
+            (1, KeepingUp, "Note offsetHeld"),
+        ] {
+            assert_eq!(summary(diagnose(members, pace, false, None)), expected);
+        }
+        assert_eq!(
+            summary(diagnose(1, CatchingUp, true, Some(NOW))),
+            "Problem failing, Problem deadLetters, Note catchingUp"
+        );
+        assert_eq!(
+            summary(diagnose(0, Stalled, false, Some(0))),
+            "Problem noMember, Note deadLetters"
+        );
     }
 
     #[test]
@@ -418,6 +580,8 @@ mod tests {
     fn a_silent_broker_is_a_reason() {
         let evidence = ConsumerDiagnosisInput {
             now_ms: NOW,
+            trend: ConsumerGroupTrend::default(),
+            dead_letters: DeadLetterSummary::default(),
             model: None,
             running_info_by_client: None,
             consume_disabled_brokers: &[],
@@ -492,6 +656,8 @@ mod tests {
             };
             let evidence = ConsumerDiagnosisInput {
                 now_ms: NOW,
+                trend: ConsumerGroupTrend::default(),
+                dead_letters: DeadLetterSummary::default(),
                 model: None,
                 running_info_by_client: Some(&BTreeMap::from([("c".to_owned(), None)])),
                 consume_disabled_brokers: &[],

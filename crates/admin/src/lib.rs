@@ -20,6 +20,7 @@
 
 mod broker;
 mod client;
+mod consumption;
 mod controller;
 mod copy_metadata;
 mod dead_letter;
@@ -40,10 +41,12 @@ mod runtime_info;
 mod search;
 mod topic;
 mod topic_patch;
+mod trend;
 mod users;
 
 pub use self::broker::ReportedServerConfig;
 pub use self::client::AdminClient;
+pub use self::consumption::{MessageConsumption, MessageConsumptionState, MessageCopyLocation};
 pub use self::describe::{
     ConnectedConsumerRow, ConsumerGroupBrokerReports, ConsumerGroupDescription,
 };
@@ -65,4 +68,8 @@ pub use self::topic::{
     OrderConfUpdateMode, TopicChangeResultsByServer, attribute_changes, attribute_patch,
 };
 pub use self::topic_patch::{BrokerTopicConfigDiff, TopicConfigPatch};
+pub use self::trend::{
+    COMMIT_INTERVAL, ConsumerGroupHistory, ConsumerGroupTrend, ConsumerPace, DeadLetterSummary,
+    MIN_LAG, MIN_PACE_WINDOW,
+};
 pub use self::users::CredentialCheckOutcome;

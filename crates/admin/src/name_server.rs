@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use protocol::body::*;
 use protocol::header::*;
+use protocol::health::MISSING_BROKER_GROUPS_FIELD;
 use protocol::{RemotingCommand, request_code, response_code};
 
-use crate::client::{AdminClient, header, parse_properties, properties_text, request};
+use crate::client::{AdminClient, body, header, parse_properties, properties_text, request};
 use crate::error::{AdminError, Result};
 use crate::names::{masters, require_masters};
 
@@ -26,6 +27,19 @@ impl AdminClient {
             RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO),
         )
         .await
+    }
+
+    /// The same, with the names of the broker groups that took messages, and of which no broker is
+    /// registered any more. Apache's name servers report none.
+    pub async fn cluster_info_and_missing_groups(
+        &self,
+        name_server: &str,
+    ) -> Result<(ClusterInfo, Vec<String>)> {
+        let request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
+        let response = self.call(name_server, request).await?;
+        let missing = response.ext(MISSING_BROKER_GROUPS_FIELD).into_iter();
+        let missing = missing.flat_map(|names| names.split(';').map(str::to_owned));
+        Ok((body(name_server, &response)?, missing.collect()))
     }
 
     /// The route of a topic; `None` if no name server that answers knows the topic.

@@ -14,6 +14,14 @@ use crate::error::{AdminError, Result};
 /// The consumer group as which tools read messages.
 pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 
+/// Messages with a delay level wait here, one queue for each level. So do the retries of pulls.
+pub const SCHEDULE_TOPIC: &str = "SCHEDULE_TOPIC_XXXX";
+
+/// The `host:port` of a client that a broker reports in Java's form, such as `/10.0.0.7:48014`.
+pub fn client_address(reported: &str) -> &str {
+    reported.rsplit('/').next().unwrap_or(reported)
+}
+
 /// The addresses of the masters, by broker name. While a group has no master, another replica
 /// stands in: it answers requests, and refuses most changes. See [`require_masters`] for the others.
 pub fn masters(brokers: &BTreeMap<String, BrokerData>) -> BTreeMap<String, String> {
@@ -57,7 +65,7 @@ pub fn is_system_topic(topic: &str) -> bool {
         "TBW102",
         "BenchmarkTest",
         "OFFSET_MOVED_EVENT",
-        "SCHEDULE_TOPIC_XXXX",
+        SCHEDULE_TOPIC,
         "RMQ_SYS_TRACE_TOPIC",
         "RMQ_SYS_TRANS_HALF_TOPIC",
         "RMQ_SYS_TRANS_OP_HALF_TOPIC",

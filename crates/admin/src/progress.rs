@@ -6,11 +6,13 @@ use futures::future::join_all;
 use protocol::body::*;
 use protocol::response_code;
 use serde::Serialize;
+use tokio::time::Instant;
 
 use crate::client::AdminClient;
 use crate::error::{AdminError, Result};
 use crate::names::{consumer_lag, is_system_group};
 use crate::produce::now_ms;
+use crate::trend::{COMMIT_INTERVAL, ConsumerGroupHistory};
 
 /// Topics of one group whose waiting times are asked for.
 const MAX_TIMED_TOPICS: usize = 8;
@@ -43,22 +45,19 @@ pub struct QueueProgressRow {
     pub lag_ms: Option<i64>,
     /// When the last consumed message was stored.
     pub last_consumed_ms: Option<i64>,
-    /// Whether the group has consumed something since the previous sample.
+    /// Whether the group has consumed something lately; `None` without an earlier sample.
     pub moved: Option<bool>,
     /// The client that reads the queue.
     pub member: Option<String>,
 }
 
 impl BrokerConsumeProgress {
-    /// A row for each queue. `before` gives the consumer offsets of a previous sample.
-    pub fn rows(
-        &self,
-        before: impl Fn(&MessageQueue) -> Option<i64>,
-    ) -> impl Iterator<Item = QueueProgressRow> {
+    /// A row for each queue.
+    pub fn rows(&self) -> impl Iterator<Item = QueueProgressRow> {
         self.stats
             .offset_table
             .iter()
-            .map(move |(queue, offsets)| QueueProgressRow {
+            .map(|(queue, offsets)| QueueProgressRow {
                 queue: queue.clone(),
                 consumer_offset: offsets.consumer_offset,
                 broker_offset: offsets.broker_offset,
@@ -68,7 +67,6 @@ impl BrokerConsumeProgress {
                     _ => self.lag_ms.get(queue).copied(),
                 },
                 last_consumed_ms: Some(offsets.last_timestamp).filter(|at| *at > 0),
-                moved: before(queue).map(|offset| offset != offsets.consumer_offset),
                 ..QueueProgressRow::default()
             })
     }
@@ -82,8 +80,8 @@ pub struct ConsumerGroupSummary {
     pub group: String,
     /// The number of connected consumers.
     pub members: usize,
-    /// Consumed messages per second.
-    pub consume_tps: f64,
+    /// Messages per second whose offsets the group commits; `None` if it is not known.
+    pub consumed_per_second: Option<f64>,
     /// Messages that are not consumed yet.
     pub lag: i64,
 }
@@ -119,7 +117,8 @@ impl AdminClient {
         Ok(sum)
     }
 
-    /// The consumer groups of all masters, without those of the system.
+    /// The consumer groups of all masters, without those of the system. If one of them is active,
+    /// this takes a [`COMMIT_INTERVAL`], because its rate needs a second sample.
     pub async fn group_summaries(&self) -> Result<Vec<ConsumerGroupSummary>> {
         let masters = self.masters(None).await?;
         let mut groups = BTreeSet::new();
@@ -127,7 +126,7 @@ impl AdminClient {
             let table = self.subscription_groups(address).await?;
             groups.extend(table.subscription_group_table.into_keys());
         }
-        let mut summaries = Vec::new();
+        let (mut summaries, mut active) = (Vec::new(), Vec::new());
         for group in groups.into_iter().filter(|group| !is_system_group(group)) {
             let mut members = BTreeSet::new();
             for address in masters.values() {
@@ -136,12 +135,27 @@ impl AdminClient {
                 }
             }
             let stats = self.group_stats(&group, None).await?.unwrap_or_default();
+            if !members.is_empty() || stats.consume_tps > 0.0 {
+                let mut history = ConsumerGroupHistory::default();
+                history.record([(now_ms(), &stats)]);
+                let due = Instant::now() + COMMIT_INTERVAL;
+                active.push((summaries.len(), due, history));
+            }
             summaries.push(ConsumerGroupSummary {
                 group,
                 members: members.len(),
-                consume_tps: stats.consume_tps,
+                consumed_per_second: Some(0.0),
                 lag: consumer_lag(&stats),
             });
+        }
+        for (index, due, mut history) in active {
+            tokio::time::sleep_until(due).await;
+            let summary = &mut summaries[index];
+            let stats = self.group_stats(&summary.group, None).await?;
+            let stats = stats.unwrap_or_default();
+            history.record([(now_ms(), &stats)]);
+            summary.consumed_per_second = history.trend().consumed_per_second;
+            summary.lag = consumer_lag(&stats);
         }
         Ok(summaries)
     }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+use protocol::health::BrokerHealthReport;
+
 /// The state and the statistics of a broker. What it does not report is `None`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct BrokerRuntimeInfo {
@@ -28,10 +30,14 @@ pub struct BrokerRuntimeInfo {
     pub commit_log_disk_ratio: Option<f64>,
     /// When the oldest message was stored, in milliseconds; −1 if there is none.
     pub earliest_message_timestamp: Option<i64>,
+    /// Transactions that are not decided. Only our brokers report it.
+    pub open_transactions: Option<i64>,
     /// Stored messages.
     pub put_counts: DailyMessageCounts,
     /// Delivered messages.
     pub get_counts: DailyMessageCounts,
+    /// Only our brokers report it.
+    pub health: Option<BrokerHealthReport>,
     /// The whole response, for tools that print it.
     pub raw_table: BTreeMap<String, String>,
 }
@@ -84,8 +90,10 @@ impl From<BTreeMap<String, String>> for BrokerRuntimeInfo {
             commit_log_max_offset: parse(&raw, "commitLogMaxOffset"),
             commit_log_disk_ratio: parse(&raw, "commitLogDiskRatio"),
             earliest_message_timestamp: parse(&raw, "earliestMessageTimeStamp"),
+            open_transactions: parse(&raw, "openTransactions"),
             put_counts: counts("Put"),
             get_counts: counts("Get"),
+            health: None,
             raw_table: raw,
         }
     }

@@ -450,6 +450,7 @@ fn check_limits(report: &ReplicaHeartbeat) -> Result<(), HeartbeatRejectionReaso
         &report.cluster,
         &report.broker_name,
         &addresses.for_clients,
+        &addresses.pod,
         &addresses.for_brokers,
         &addresses.replication,
     ];
@@ -747,6 +748,7 @@ impl<'a> BrokerGroupElectionView<'a> {
     /// Why the group has no master, and the remedy.
     fn problem(&self) -> Option<String> {
         let (name, missing) = (self.broker_name, self.missing_members());
+        let missing = protocol::wording::plural(missing, "member");
         let remedy = format!("or accept a loss with `rocketctl promote {name} --accept-loss`");
         if self.has_several_logs() && self.row().is_none_or(|row| self.vacancy(row).is_some()) {
             return Some(format!(
@@ -755,13 +757,13 @@ impl<'a> BrokerGroupElectionView<'a> {
         }
         let Some(row) = self.row() else {
             return Some(format!(
-                "the first election needs all members, and {missing} have not reported: start them, {remedy}"
+                "the first election needs all members, and lacks the report of {missing}: start them all, {remedy}"
             ));
         };
-        let master = row.master;
+        let master = row.member_name(row.master);
         if self.is_master_stuck() {
             return Some(format!(
-                "only member {master} is in sync, and it cannot serve: free or repair its disk, {remedy}"
+                "only {master} is in sync, and it cannot serve: free or repair its disk, {remedy}"
             ));
         }
         let is_unheard = !self.sessions.replicas.contains_key(&row.master);
@@ -769,14 +771,14 @@ impl<'a> BrokerGroupElectionView<'a> {
             return None;
         }
         Some(if self.alive().any(|report| is_eligible(row, report)) {
-            format!("member {master}, the master, does not reach the controller")
+            format!("{master}, the master, does not reach the controller")
         } else if self.alive().any(|report| row.in_sync.contains(&report.id)) {
             format!(
-                "the running in-sync members may have lost data in a power cut or with their volumes, and {missing} members are not running: start them, {remedy}"
+                "the running in-sync members may have lost data in a power cut or with their volumes, and the group lacks {missing}: start them all, {remedy}"
             )
         } else {
             format!(
-                "member {master}, the master, is gone, and no running member is in sync: start it, {remedy}"
+                "{master}, the master, is gone, and no running member is in sync: start it, {remedy}"
             )
         })
     }

@@ -68,6 +68,19 @@ pub struct ReplicaAddresses {
     pub for_brokers: String,
     /// The replication port, with `brokerIP2`.
     pub replication: String,
+    /// The name of the member's pod, or empty if it does not run in one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub pod: String,
+}
+
+impl ReplicaAddresses {
+    /// How people call the member with this id: by its pod, or else `member 2`.
+    pub fn member_name(&self, id: ReplicaId) -> String {
+        match self.pod.as_str() {
+            "" => format!("member {id}"),
+            pod => pod.escape_debug().to_string(),
+        }
+    }
 }
 
 /// Why a group got its current master.
@@ -146,6 +159,19 @@ pub struct ControllerBrokerGroupState {
     pub members: BTreeMap<ReplicaId, ReplicaAddresses>,
     /// The election that began this epoch.
     pub election: MasterElectionRecord,
+}
+
+impl ControllerBrokerGroupState {
+    /// See [`ReplicaAddresses::member_name`].
+    pub fn member_name(&self, id: ReplicaId) -> String {
+        let unknown = ReplicaAddresses::default();
+        self.members.get(&id).unwrap_or(&unknown).member_name(id)
+    }
+
+    /// The names of the members in the in-sync set, as in a sentence.
+    pub fn in_sync_names(&self) -> String {
+        crate::wording::and_list(self.in_sync.iter().map(|id| self.member_name(*id)))
+    }
 }
 
 /// What a member does in the epoch [`ReplicaHeartbeat::seen_epoch`].

@@ -22,6 +22,7 @@ pub mod ext;
 pub mod frame;
 pub mod header;
 mod header_view;
+pub mod health;
 pub mod json;
 pub mod language;
 pub mod lite;
@@ -33,6 +34,7 @@ pub mod request_code;
 pub mod response_code;
 pub mod static_topic;
 mod text;
+pub mod wording;
 
 pub use command::RemotingCommand;
 pub use ext::{CustomHeaderError, ExtFields};

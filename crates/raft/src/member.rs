@@ -209,7 +209,7 @@ pub enum RaftAdminRequestError {
     #[error("another change of the group is on its way")]
     Busy,
     /// The member does not exist, exists already, or has another role than the request needs.
-    #[error("member {0} is not one for this")]
+    #[error("member {0} is not eligible for this change")]
     Member(u64),
     /// The member lacks too many entries to lead or to vote.
     #[error("member {id} is {lag} entries behind")]

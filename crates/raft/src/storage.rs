@@ -19,8 +19,15 @@ static WEIGHTS: [u8; 64 * 1024] = [0; 64 * 1024];
 
 /// The length of the data that an entry gets. The library limits entries by the length of their
 /// data, and the bytes of a frame are not part of that data.
-pub(super) fn weight(len: u32) -> usize {
-    ((len / WEIGHT) as usize + 1).min(WEIGHTS.len())
+fn weight(d: &RaftEntryDescriptor) -> usize {
+    match d.kind {
+        // The library made these entries and counted them as uncommitted before they had a frame.
+        // At their commit it must not subtract more than it has added.
+        RaftEntryKind::Empty | RaftEntryKind::Change => 0,
+        RaftEntryKind::Records | RaftEntryKind::Tables => {
+            ((d.frame_len / WEIGHT) as usize + 1).min(WEIGHTS.len())
+        }
+    }
 }
 
 /// The library's entry for a frame. Its data is a slice of a static array, so nothing is allocated.
@@ -34,7 +41,7 @@ pub(super) fn to_entry(d: &RaftEntryDescriptor) -> Entry {
         },
         index: d.index,
         term: d.term,
-        data: Bytes::from_static(&WEIGHTS[..weight(d.frame_len)]),
+        data: Bytes::from_static(&WEIGHTS[..weight(d)]),
         ..Entry::default()
     }
 }
@@ -198,5 +205,28 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
         metadata.term = base.term;
         metadata.set_conf_state(to_conf_state(conf));
         Ok(snapshot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_of_the_library_weighs_no_more_than_when_it_was_proposed() {
+        for (kind, expected) in [
+            (RaftEntryKind::Empty, 0),
+            (RaftEntryKind::Change, 0),
+            (RaftEntryKind::Records, 11),
+        ] {
+            let descriptor = RaftEntryDescriptor {
+                index: 1,
+                term: 1,
+                phy_offset: 0,
+                frame_len: 10 * WEIGHT,
+                kind,
+            };
+            assert_eq!(to_entry(&descriptor).data.len(), expected);
+        }
     }
 }

@@ -344,8 +344,8 @@ impl TlsContext {
             Some(left) if left <= 0 => tracing::error!("a TLS certificate has expired"),
             Some(left) if left <= EXPIRY_WARNING_PERIOD => {
                 tracing::warn!(
-                    "a TLS certificate expires in {} days",
-                    left / SECONDS_PER_DAY
+                    "a TLS certificate expires in {}",
+                    protocol::wording::plural(left / SECONDS_PER_DAY, "day")
                 );
             }
             _ => {}

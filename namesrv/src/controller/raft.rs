@@ -311,13 +311,14 @@ impl ControllerRaftDriver {
 }
 
 fn log_change(old: Option<&ControllerBrokerGroupState>, row: &ControllerBrokerGroupState) {
-    let (group, in_sync) = (row.broker_name.escape_debug(), &row.in_sync);
+    let group = row.broker_name.escape_debug();
     if old.is_none_or(|old| old.epoch != row.epoch) {
-        let (master, epoch, reason) = (row.master, row.epoch, row.election.reason);
+        let (master, epoch, reason) = (row.member_name(row.master), row.epoch, row.election.reason);
         tracing::info!(
-            "controller: member {master} is the master of {group} in epoch {epoch} ({reason}); in sync: {in_sync:?}"
+            "controller: {master} is the master of {group} in epoch {epoch} ({reason}); in sync: {}",
+            row.in_sync_names()
         );
-    } else if old.is_some_and(|old| old.in_sync != *in_sync) {
-        tracing::info!("controller: in sync in {group}: {in_sync:?}");
+    } else if old.is_some_and(|old| old.in_sync != row.in_sync) {
+        tracing::info!("controller: in sync in {group}: {}", row.in_sync_names());
     }
 }

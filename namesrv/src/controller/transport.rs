@@ -63,10 +63,13 @@ pub(super) struct RaftPeerSender {
     pub(super) raft_thread_events: Sender<ControllerRaftThreadEvent>,
 }
 
+/// Name servers start one after the other, so a peer's absence is not logged for this long.
+const START_GRACE: std::time::Duration = std::time::Duration::from_secs(10);
+
 impl RaftPeerSender {
     pub(super) async fn run(self, mut bodies: mpsc::Receiver<Bytes>) {
         let ControllerPeer { name, address } = &self.peer;
-        let mut outage = LogThrottle::default();
+        let (mut outage, started) = (LogThrottle::default(), Instant::now());
         while let Some(body) = bodies.recv().await {
             let request = RemotingCommand::request(request_code::CONTROLLER_RAFT_MESSAGE)
                 .with_ext(IDENTITY_FIELD, &self.controller_identity)
@@ -84,7 +87,7 @@ impl RaftPeerSender {
                     error.to_string()
                 }
             };
-            if outage.record_failure(Instant::now(), &reason) {
+            if started.elapsed() > START_GRACE && outage.record_failure(Instant::now(), &reason) {
                 tracing::warn!("controller: cannot send to {name}: {reason}");
             }
             let _ = self

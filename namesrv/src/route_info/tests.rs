@@ -697,3 +697,26 @@ fn a_late_registration_does_not_bind_a_broker_to_its_old_connection() {
     }
     assert_eq!([1, 2].map(|id| routes.registered_by(id).len()), [0, 1]);
 }
+
+#[test]
+fn a_group_that_leaves_is_missing_unless_it_was_closed_first() {
+    let mut routes = RouteInfoManager::default();
+    let open = || broker("open", 0, "1:1", &["T"]);
+    open().into(&mut routes).unwrap();
+    broker("closed", 0, "2:1", &["T"])
+        .into(&mut routes)
+        .unwrap();
+    let closed = broker("closed", 0, "2:1", &[]).version(2);
+    let closed = closed.perm("T", 4).perm(SELF_TEST_TOPIC, 4);
+    closed.into(&mut routes).unwrap();
+    assert!(routes.missing_broker_groups().is_empty());
+
+    routes.unregister(&routes.expired(i64::MAX / 2));
+    assert_eq!(routes.missing_broker_groups(), ["open"]);
+    open().into(&mut routes).unwrap();
+    assert!(routes.missing_broker_groups().is_empty());
+
+    routes.unregister(&routes.expired(i64::MAX / 2));
+    routes.wipe_write_perm("open");
+    assert!(routes.missing_broker_groups().is_empty());
+}

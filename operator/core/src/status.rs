@@ -22,6 +22,7 @@ mod survival;
 use std::collections::BTreeSet;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use protocol::wording::plural;
 
 pub use self::failover::new_elections;
 pub use self::readiness::is_outage;
@@ -1034,14 +1035,6 @@ fn natural_sort_key(name: &str) -> Vec<(bool, u64, String)> {
             Err(_) => (true, 0, part.to_owned()),
         })
         .collect()
-}
-
-fn plural(count: usize, noun: &str) -> String {
-    if count == 1 {
-        format!("1 {noun}")
-    } else {
-        format!("{count} {noun}s")
-    }
 }
 
 #[cfg(test)]

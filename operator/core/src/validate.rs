@@ -314,6 +314,7 @@ const BROKER_OWNED: &[(&str, &str)] = &[
     ("haListenPort", NETWORK),
     ("bindAddress", NETWORK),
     ("httpPort", NETWORK),
+    ("backupSidecarPort", NETWORK),
     ("grpcServerPort", NETWORK),
     ("externalListeners", "spec.listeners"),
     ("storePathRootDir", STORAGE),

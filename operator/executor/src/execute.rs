@@ -89,7 +89,7 @@ impl ReconcilePlanExecutor<'_> {
             .map_err(|e| format!("{leader} has not changed the members yet ({change}): {e}"))?;
         let note = format!("{} {change}: {}", step.group, step.why);
         let namespace = &self.plan.cluster.namespace;
-        tracing::info!(namespace, note, "members change");
+        tracing::info!(namespace, note, "changing the members of a group");
         let (reason, action) = match change {
             PlannedMembershipChange::Promote { .. } => ("Switchover", "Promote"),
             _ => ("ChangingMembers", "Scale"),
@@ -179,7 +179,12 @@ impl ReconcilePlanExecutor<'_> {
             let pairs = describe(changes);
             match self.admin.configure(&broker, changes).await {
                 Ok(()) => {
-                    tracing::info!(namespace, pod, pairs, "configured");
+                    tracing::info!(
+                        namespace,
+                        pod,
+                        pairs,
+                        "changed the configuration of a broker"
+                    );
                     report.events.push(ClusterEvent {
                         reason: "ConfigChanged",
                         action: "Configure",

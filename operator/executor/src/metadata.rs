@@ -158,7 +158,7 @@ async fn apply_to_broker(
                         kind = kind.noun(),
                         name = change.name,
                         new = change.before.is_none(),
-                        "changed"
+                        "changed the metadata of a broker"
                     );
                 }
             }

@@ -252,7 +252,7 @@ where
             namespace = cluster.namespace(),
             kind = K::NAME,
             name,
-            "applied"
+            "applied an object"
         );
     }
     context.applied.insert(key, &text, now);
@@ -320,7 +320,7 @@ pub(super) async fn restart(
         namespace = cluster.namespace(),
         pod = restart.pod,
         why = restart.why,
-        "restarting"
+        "restarting a pod"
     );
     context.metrics.record_restart();
     let note = format!("restarting {}: {}", restart.pod, restart.why);

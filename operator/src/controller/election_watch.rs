@@ -88,8 +88,10 @@ async fn watch(api: &Api<Service>, servers: &dyn ClusterAdmin, group: &ElectionW
     let patch = Patch::Merge(json!({"spec": {"selector": {LABEL_POD_NAME: master}}}));
     for service in &group.services {
         match api.patch(service, &PatchParams::default(), &patch).await {
-            Ok(_) => tracing::info!(service, master, "lent to a new master"),
-            Err(error) => tracing::warn!(service, %error, "not lent until the next reconcile"),
+            Ok(_) => tracing::info!(service, master, "pointed the Service at the new master"),
+            Err(error) => {
+                tracing::warn!(service, %error, "cannot point the Service at the new master before the next reconcile")
+            }
         }
     }
 }

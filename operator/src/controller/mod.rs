@@ -176,7 +176,7 @@ async fn controller(
                     metrics
                         .remove_cluster(gone.namespace.as_deref().unwrap_or_default(), &gone.name);
                 }
-                Err(error) => tracing::warn!(%error, "watch"),
+                Err(error) => tracing::warn!(%error, "a watch failed, and is started again"),
             }
             future::ready(())
         })

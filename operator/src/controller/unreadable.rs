@@ -109,14 +109,14 @@ where
         return Some(conditions);
     }
     let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
-    tracing::warn!(namespace, name, kind = %K::kind(&()), error, "not readable");
+    tracing::warn!(namespace, name, kind = %K::kind(&()), error, "cannot read the resource");
     warn(context, object, NOT_READABLE, &message).await;
     let mut status = status.as_object().cloned().unwrap_or_default();
     status.insert("observedGeneration".to_owned(), json!(metadata.generation));
     status.insert("conditions".to_owned(), json!(conditions));
     // The API server may refuse every write to such an object. The user has the event.
     if let Err(error) = patch::<K>(context, &namespace, &name, &status).await {
-        tracing::warn!(namespace, name, %error, "status not written");
+        tracing::warn!(namespace, name, %error, "cannot write the status");
     }
     Some(conditions)
 }

@@ -35,5 +35,5 @@ pub use objects::{BackupRepository, ReloadingBackupRepository};
 pub use prune::{BackupPruneSummary, prune};
 pub use restore::{
     BackupVerifySummary, RestorePoint, RestoreSummary, has_store, list, log_manifest,
-    most_complete, restore, verify,
+    most_complete, restore, sizes, verify,
 };

@@ -71,6 +71,21 @@ pub async fn list(from: &BackupRepository) -> Result<Vec<i64>, BackupError> {
         .collect())
 }
 
+/// The bytes of the `newest` backups, by their times. One whose manifest cannot be read is left out.
+pub async fn sizes(
+    from: &BackupRepository,
+    newest: usize,
+) -> Result<std::collections::BTreeMap<i64, u64>, BackupError> {
+    let mut sizes = std::collections::BTreeMap::new();
+    for name in from.manifests(None).await?.iter().rev().take(newest) {
+        if let Ok(manifest) = from.manifest(name).await {
+            let bytes = manifest.objects().map(|(_, object)| object.length).sum();
+            sizes.insert(manifest.time, bytes);
+        }
+    }
+    Ok(sizes)
+}
+
 /// Finds the backups that a restore needs: one for the state, and one for the log.
 async fn find(
     from: &BackupRepository,

@@ -10,17 +10,27 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use admin::{
-    AdminClient, AdminError, BrokerConsumeProgress, BrokerRuntimeInfo, UnresponsiveBrokers, masters,
+    AdminClient, AdminError, BrokerConsumeProgress, BrokerRuntimeInfo, ConsumerGroupHistory,
+    DeadLetterSummary, SCHEDULE_TOPIC, UnresponsiveBrokers, masters, route_brokers,
 };
 use futures::future::join_all;
+use operator_executor::http::{self, HttpError};
 use parking_lot::Mutex;
 use protocol::body::*;
+use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
 use protocol::controller::ReplicaFailoverStatus;
+use protocol::controller::admin::GetMetaDataResponseHeader;
+use protocol::quota::Quota;
 use protocol::response_code;
 use tokio::sync::{Semaphore, watch};
 
+use crate::pages::access::{UserSettings, user_settings};
+use crate::pages::servers::redact;
+
 /// Time that a page waits for responses.
 const PAGE_WAIT: Duration = Duration::from_millis(600);
+/// Limit of a request to a backup sidecar.
+const SIDECAR_TIMEOUT: Duration = Duration::from_secs(2);
 /// Requests to all servers at the same time.
 const MAX_REQUESTS: usize = 32;
 /// Requests to one server at the same time.
@@ -45,6 +55,19 @@ pub(crate) const LIST_TTL: Duration = Duration::from_secs(12);
 const REQUEST_SPACING: Duration = Duration::from_millis(200);
 /// The same for what seldom changes.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(30);
+
+/// The first page spends most of its requests on the brokers. Those about consumers are spaced as
+/// if there were this many times as many.
+const OVERVIEW_REQUEST_WEIGHT: usize = 6;
+/// A response with this many queues or topics costs about as much as a further request.
+const ROWS_PER_REQUEST: usize = 200;
+/// However many groups there are, the first page has their figures of at most this age.
+const MAX_OVERVIEW_TTL: Duration = Duration::from_secs(300);
+
+/// How old the responses may be of which the first page needs so many.
+fn overview_ttl(requests: usize) -> Duration {
+    cluster_wide_ttl(requests, OVERVIEW_REQUEST_WEIGHT).min(MAX_OVERVIEW_TTL)
+}
 
 /// How old the responses on a page about all brokers may be.
 fn cluster_wide_ttl(brokers: usize, questions_each: usize) -> Duration {
@@ -303,6 +326,25 @@ pub(crate) struct BrokerStatusReport {
     pub(crate) replication: Option<HARuntimeInfo>,
     pub(crate) dledger: Option<DLedgerStatus>,
     pub(crate) failover: Option<ReplicaFailoverStatus>,
+    /// Whether it has said that it is not in this mode. It is not asked again until it restarts.
+    pub(crate) lacks_dledger: bool,
+    pub(crate) lacks_failover: bool,
+}
+
+/// What one name server says.
+#[derive(Debug, Default)]
+pub(crate) struct NameServerReport {
+    pub(crate) cluster: ClusterInfo,
+    /// Broker groups that took messages, and of which no broker is registered any more.
+    pub(crate) missing_groups: Vec<String>,
+    pub(crate) latency_ms: u64,
+}
+
+/// The samples of all groups, each with the time of its last use.
+#[derive(Default)]
+struct ConsumerGroupHistories {
+    by_group: HashMap<String, (Instant, ConsumerGroupHistory)>,
+    swept_at: Option<Instant>,
 }
 
 /// Messages that a broker holds back.
@@ -347,7 +389,16 @@ pub(crate) struct ClusterAdminResponseCache {
     client: Arc<ThrottledAdminClient>,
     cluster_info: TtlCache<ClusterInfo>,
     last_seen_broker_groups: Mutex<LastSeenBrokerGroupCache>,
+    name_server_addresses: TtlCache<Vec<String>>,
+    name_server_reports: TtlCache<NameServerReport>,
+    controllers: TtlCache<GetMetaDataResponseHeader>,
     broker_status_reports: TtlCache<BrokerStatusReport>,
+    backup_errors: TtlCache<Option<String>>,
+    broker_configs: TtlCache<BTreeMap<String, String>>,
+    users: TtlCache<BTreeMap<String, UserSettings>>,
+    topic_quotas: TtlCache<(DataVersion, BTreeMap<String, Quota>)>,
+    all_consume_progress: TtlCache<ConsumeStatsList>,
+    offset_histories: Mutex<ConsumerGroupHistories>,
     topics: TtlCache<BTreeSet<String>>,
     routes: TtlCache<Option<TopicRouteData>>,
     topic_configs: TtlCache<Option<TopicConfig>>,
@@ -385,7 +436,16 @@ impl ClusterAdminResponseCache {
             }),
             cluster_info: TtlCache::default(),
             last_seen_broker_groups: Mutex::default(),
+            name_server_addresses: TtlCache::default(),
+            name_server_reports: TtlCache::default(),
+            controllers: TtlCache::default(),
             broker_status_reports: TtlCache::default(),
+            backup_errors: TtlCache::default(),
+            broker_configs: TtlCache::default(),
+            users: TtlCache::default(),
+            topic_quotas: TtlCache::default(),
+            all_consume_progress: TtlCache::default(),
+            offset_histories: Mutex::default(),
             topics: TtlCache::default(),
             routes: TtlCache::default(),
             topic_configs: TtlCache::default(),
@@ -437,8 +497,6 @@ impl ClusterAdminResponseCache {
     }
 }
 
-/// Delayed messages of 4.x lie here, one queue for each level.
-pub(crate) const DELAY_TOPIC: &str = "SCHEDULE_TOPIC_XXXX";
 /// The group and the topic of transactions that are not decided yet.
 const TRANSACTION_CHECKS: &str = "CID_RMQ_SYS_TRANS";
 pub(crate) const HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
@@ -481,19 +539,25 @@ impl AdminResponseCacheReader {
         brokers: usize,
     ) -> CachedAdminResponse<BrokerStatusReport> {
         let broker = address.to_owned();
+        let last = self.cluster.broker_status_reports.last(address, "");
         let ask = |admin: AdminClient| async move {
-            let (runtime, replication, election, failover) = futures::join!(
-                admin.broker_runtime_info(&broker),
-                admin.ha_status(&broker),
-                admin.dledger_status(&broker),
-                admin.failover_status(&broker),
+            let (runtime, replication) =
+                futures::join!(admin.broker_runtime_info(&broker), admin.ha_status(&broker));
+            let runtime = runtime?;
+            let last = last.filter(|last| last.runtime.boot_timestamp == runtime.boot_timestamp);
+            let lacks = last.map_or((false, false), |l| (l.lacks_dledger, l.lacks_failover));
+            let ((dledger, lacks_dledger), (failover, lacks_failover)) = futures::join!(
+                unless_unsupported(lacks.0, admin.dledger_status(&broker)),
+                unless_unsupported(lacks.1, admin.failover_status(&broker)),
             );
             // Apache's brokers do not know the last three requests, and others have no elections.
             Ok(BrokerStatusReport {
-                runtime: runtime?,
+                runtime,
                 replication: replication.ok(),
-                dledger: election.ok(),
-                failover: failover.ok(),
+                dledger,
+                failover,
+                lacks_dledger,
+                lacks_failover,
             })
         };
         self.cluster
@@ -502,17 +566,232 @@ impl AdminResponseCacheReader {
             .await
     }
 
+    /// Why the sidecar at this address makes no backups. Clients outside of Kubernetes do not reach
+    /// it, so its silence is no error.
+    pub(crate) async fn backup_error(&self, sidecar: &str) -> Option<String> {
+        let url = format!("http://{sidecar}/health");
+        let ask = |_| async move {
+            Ok(match http::get(&url, SIDECAR_TIMEOUT).await {
+                Err(HttpError::Status { status, body }) if status.is_server_error() => Some(body),
+                _ => None,
+            })
+        };
+        let known = &self.cluster.backup_errors;
+        let response = known.get(self, sidecar, "", LIST_TTL, ask).await;
+        response.value?.as_ref().clone()
+    }
+
+    /// The configuration of a broker, without its secrets.
+    pub(crate) async fn broker_config(
+        &self,
+        address: &str,
+    ) -> CachedAdminResponse<BTreeMap<String, String>> {
+        let broker = address.to_owned();
+        let ask = |admin: AdminClient| async move {
+            let mut values = admin.broker_config(&broker).await?.values;
+            redact(&mut values);
+            Ok(values)
+        };
+        let known = &self.cluster.broker_configs;
+        known.get(self, address, "", LONG_TTL, ask).await
+    }
+
+    pub(crate) async fn name_server_addresses(&self) -> CachedAdminResponse<Vec<String>> {
+        let ask = |admin: AdminClient| async move {
+            let addresses = admin.name_server_addresses().await?;
+            let sorted: BTreeSet<String> = addresses.iter().map(ToString::to_string).collect();
+            Ok(sorted.into_iter().collect())
+        };
+        let known = &self.cluster.name_server_addresses;
+        known.get(self, NAME_SERVERS, "", DETAIL_TTL, ask).await
+    }
+
+    /// What each name server says by itself, with its address.
+    pub(crate) async fn name_servers(
+        &self,
+    ) -> Vec<(String, CachedAdminResponse<NameServerReport>)> {
+        let addresses = self.name_server_addresses().await.value.unwrap_or_default();
+        let asked = addresses.iter().map(async |address| {
+            let server = address.clone();
+            let ask = |admin: AdminClient| async move {
+                let began = Instant::now();
+                let (cluster, missing_groups) =
+                    admin.cluster_info_and_missing_groups(&server).await?;
+                Ok(NameServerReport {
+                    cluster,
+                    missing_groups,
+                    latency_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
+                })
+            };
+            let known = &self.cluster.name_server_reports;
+            let report = known.get(self, address, "", DETAIL_TTL, ask).await;
+            (address.clone(), report)
+        });
+        join_all(asked).await
+    }
+
+    /// The controller in a name server. One without a controller refuses.
+    pub(crate) async fn controller(
+        &self,
+        address: &str,
+    ) -> CachedAdminResponse<GetMetaDataResponseHeader> {
+        let server = address.to_owned();
+        let ask = |admin: AdminClient| async move { admin.controller_metadata(&server).await };
+        let known = &self.cluster.controllers;
+        known.get(self, address, "", DETAIL_TTL, ask).await
+    }
+
+    /// The users of one of so many brokers, by name.
+    pub(crate) async fn users(
+        &self,
+        address: &str,
+        brokers: usize,
+    ) -> CachedAdminResponse<BTreeMap<String, UserSettings>> {
+        let broker = address.to_owned();
+        let ask = |admin: AdminClient| async move {
+            let (users, acls) =
+                futures::join!(admin.users(&broker, ""), admin.acls(&broker, "", ""));
+            let (users, acls) = (unless_forbidden(users)?, unless_forbidden(acls)?);
+            Ok(user_settings(
+                users.unwrap_or_default(),
+                acls.unwrap_or_default(),
+            ))
+        };
+        let (known, fresh) = (&self.cluster.users, cluster_wide_ttl(brokers, 8));
+        known.get(self, address, "", fresh, ask).await
+    }
+
+    /// The topics with a quota on one of so many brokers, and the version of its table.
+    pub(crate) async fn topic_quotas(
+        &self,
+        address: &str,
+        brokers: usize,
+    ) -> CachedAdminResponse<(DataVersion, BTreeMap<String, Quota>)> {
+        let broker = address.to_owned();
+        let last = self.cluster.topic_quotas.last(address, "");
+        let ask = |admin: AdminClient| async move {
+            let version = last.as_ref().map(|last| last.0);
+            let Some(table) = admin.changed_topic_configs(&broker, version).await? else {
+                return Ok(last.as_deref().cloned().unwrap_or_default());
+            };
+            let quotas = (table.topic_config_table.into_iter())
+                .map(|(name, topic)| (name, Quota::of_attributes(&topic.attributes)))
+                .filter(|(_, quota)| !quota.is_empty());
+            Ok((table.data_version, quotas.collect()))
+        };
+        let (known, fresh) = (&self.cluster.topic_quotas, cluster_wide_ttl(brokers, 8));
+        known.get(self, address, "", fresh, ask).await
+    }
+
+    /// The offsets of all groups on one of so many brokers.
+    pub(crate) async fn all_progress(
+        &self,
+        address: &str,
+        brokers: usize,
+    ) -> CachedAdminResponse<ConsumeStatsList> {
+        let broker = address.to_owned();
+        let ask = |admin: AdminClient| async move {
+            // A broker with very many groups may be too slow for this, but not for the rest.
+            let told = admin.broker_consume_stats(&broker, false).await;
+            told.map_err(|error| as_refusal(&broker, error))
+        };
+        let known = &self.cluster.all_consume_progress;
+        let fresh = known.last(address, "").map_or(LIST_TTL, |last| {
+            let groups = last.consume_stats_list.iter().flat_map(BTreeMap::values);
+            let queues: usize = groups.flatten().map(|s| s.offset_table.len()).sum();
+            overview_ttl(brokers * (1 + queues / ROWS_PER_REQUEST))
+        });
+        let fresh = fresh.max(overview_ttl(brokers));
+        known.get(self, address, "", fresh, ask).await
+    }
+
+    /// Adds the statistics of all masters, with the times of their responses, to the history of a
+    /// group, and reads it.
+    pub(crate) fn with_history<T>(
+        &self,
+        group: &str,
+        reports: &[(i64, &ConsumeStats)],
+        read: impl FnOnce(&ConsumerGroupHistory) -> T,
+    ) -> T {
+        // Anybody can ask for a group that does not exist.
+        if reports.iter().all(|(_, s)| s.offset_table.is_empty()) {
+            return read(&ConsumerGroupHistory::default());
+        }
+        let (mut histories, now) = (self.cluster.offset_histories.lock(), Instant::now());
+        if histories.swept_at.is_none_or(|at| now - at >= LONG_TTL) {
+            histories.swept_at = Some(now);
+            (histories.by_group).retain(|_, (used_at, _)| now - *used_at < EVICT_AFTER);
+        }
+        let entry = histories.by_group.entry(group.to_owned());
+        let (used_at, history) = entry.or_insert_with(|| (now, ConsumerGroupHistory::default()));
+        *used_at = now;
+        history.record(reports.iter().copied());
+        read(history)
+    }
+
+    /// The dead letters of one group; `None` if a server has not answered.
+    pub(crate) async fn dead_letters(&self, group: &str) -> Option<DeadLetterSummary> {
+        let topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
+        let route = self.route_within(&topic, DETAIL_TTL).await.value?;
+        self.sum_dead_letters(&topic, route.as_ref().as_ref(), DETAIL_TTL)
+            .await
+    }
+
+    /// The same for each group with a dead-letter topic; `None` if the topics are not known.
+    pub(crate) async fn all_dead_letters(
+        &self,
+    ) -> Option<BTreeMap<String, Option<DeadLetterSummary>>> {
+        let last = self.cluster.topics.last(NAME_SERVERS, "");
+        let fresh = overview_ttl(last.map_or(0, |names| names.len()) / ROWS_PER_REQUEST);
+        let names = self.topics_within(fresh).await.value?;
+        let topics: Vec<(&String, &str)> = (names.iter())
+            .filter_map(|name| Some((name, name.strip_prefix(DLQ_GROUP_TOPIC_PREFIX)?)))
+            .collect();
+        let fresh = overview_ttl(topics.len());
+        let routes = join_all(topics.iter().map(|t| self.route_within(t.0, fresh))).await;
+        let known = routes.iter().filter_map(|route| route.value.as_deref());
+        let fresh = overview_ttl(known.flatten().map(|route| route.broker_datas.len()).sum());
+        let mut sums = Vec::new();
+        for ((topic, _), route) in topics.iter().zip(&routes) {
+            sums.push(async move {
+                let route = route.value.as_deref()?.as_ref();
+                self.sum_dead_letters(topic, route, fresh).await
+            });
+        }
+        let sums = join_all(sums).await;
+        Some(topics.iter().map(|t| t.1.to_owned()).zip(sums).collect())
+    }
+
+    async fn sum_dead_letters(
+        &self,
+        topic: &str,
+        route: Option<&TopicRouteData>,
+        fresh: Duration,
+    ) -> Option<DeadLetterSummary> {
+        let brokers = route.map(route_brokers).unwrap_or_default();
+        let stats = join_all(
+            brokers
+                .values()
+                .map(|at| self.topic_stats(at, topic, fresh)),
+        )
+        .await;
+        let tables: Option<Vec<_>> = stats.iter().map(|known| known.value.as_deref()).collect();
+        tables.map(DeadLetterSummary::of)
+    }
+
     pub(crate) async fn topics(&self) -> CachedAdminResponse<BTreeSet<String>> {
+        self.topics_within(DETAIL_TTL).await
+    }
+
+    async fn topics_within(&self, fresh: Duration) -> CachedAdminResponse<BTreeSet<String>> {
         let ask = |admin: AdminClient| async move { Ok(admin.topic_list().await?.topic_list) };
         self.cluster
             .topics
-            .get(self, NAME_SERVERS, "", DETAIL_TTL, ask)
+            .get(self, NAME_SERVERS, "", fresh, ask)
             .await
     }
 
     pub(crate) async fn route(&self, topic: &str) -> CachedAdminResponse<Option<TopicRouteData>> {
-        let name = topic.to_owned();
-        let ask = |admin: AdminClient| async move { admin.topic_route(&name).await };
         let last = self.cluster.routes.last(NAME_SERVERS, topic);
         let brokers = last.iter().flat_map(|route| &**route);
         let mut addresses = brokers
@@ -524,6 +803,16 @@ impl AdminResponseCacheReader {
             addresses.any(|address| silent.contains_key(address))
         };
         let fresh = if is_doubtful { DETAIL_TTL } else { LONG_TTL };
+        self.route_within(topic, fresh).await
+    }
+
+    async fn route_within(
+        &self,
+        topic: &str,
+        fresh: Duration,
+    ) -> CachedAdminResponse<Option<TopicRouteData>> {
+        let name = topic.to_owned();
+        let ask = |admin: AdminClient| async move { admin.topic_route(&name).await };
         self.cluster
             .routes
             .get(self, NAME_SERVERS, topic, fresh, ask)
@@ -691,14 +980,7 @@ impl AdminResponseCacheReader {
         let ask = |admin: AdminClient| async move {
             let told = admin.consumer_running_info(&broker, &name, &id, false);
             // If the client is slow, this says nothing about its broker.
-            told.await.map_err(|error| match error {
-                AdminError::Refused { .. } => error,
-                other => AdminError::Refused {
-                    address: id.clone(),
-                    code: response_code::SYSTEM_ERROR,
-                    remark: other.to_string(),
-                },
-            })
+            told.await.map_err(|error| as_refusal(&id, error))
         };
         let subject = format!("{group}\n{client}");
         self.cluster
@@ -731,7 +1013,7 @@ impl AdminResponseCacheReader {
         let ask = |admin: AdminClient| async move {
             let (timers, levels, config, transactions) = futures::join!(
                 admin.timer_metrics(&broker),
-                admin.topic_stats(&broker, DELAY_TOPIC),
+                admin.topic_stats(&broker, SCHEDULE_TOPIC),
                 admin.broker_config(&broker),
                 admin.consume_stats(&broker, TRANSACTION_CHECKS, Some(HALF_TOPIC)),
             );
@@ -798,6 +1080,36 @@ impl AdminResponseCacheReader {
             }
         }
         points.iter().copied().collect()
+    }
+}
+
+/// An error after which the server does not count as unresponsive.
+fn as_refusal(address: &str, error: AdminError) -> AdminError {
+    match error {
+        AdminError::Refused { .. } => error,
+        other => AdminError::Refused {
+            address: address.to_owned(),
+            code: response_code::SYSTEM_ERROR,
+            remark: other.to_string(),
+        },
+    }
+}
+
+/// Sends a request unless the broker is known not to serve it. Returns the response, and whether
+/// that is known now.
+async fn unless_unsupported<T>(
+    is_unsupported: bool,
+    request: impl Future<Output = Result<T, AdminError>>,
+) -> (Option<T>, bool) {
+    if is_unsupported {
+        return (None, true);
+    }
+    match request.await {
+        Ok(value) => (Some(value), false),
+        Err(error) => {
+            let code = Some(response_code::REQUEST_CODE_NOT_SUPPORTED);
+            (None, error.code() == code)
+        }
     }
 }
 

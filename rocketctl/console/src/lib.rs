@@ -5,9 +5,12 @@
 //! HTML or JSON.
 
 mod cache;
+mod consumers;
+mod health_check;
 mod pages;
 mod web;
 
+pub use health_check::check_health;
 pub use web::{
     AuthProxySettings, ConsoleSettings, DEFAULT_PORT, HeaderName, IpNet, ParseIpNetworkError,
     is_valid_base_path, network, serve,

@@ -7,12 +7,14 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use config::broker::find_key;
 use protocol::body::PERM_READ;
+use protocol::wording::and_list;
 
 use super::failover;
+use super::names::{address_of, name_at};
 use crate::client::{admin, broker_admin};
 use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
 use crate::global_args::GlobalArgs;
-use crate::output::OutputFormat;
+use crate::output::{OutputFormat, TextTable, sanitize};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum BrokerCommand {
@@ -50,10 +52,10 @@ pub(crate) struct BrokerConfigArgs {
 
 #[derive(Args, Debug)]
 struct BrokerSelector {
-    /// Broker address, host:port (default: every master)
-    #[arg(short = 'b', long = "broker", value_name = "ADDR")]
+    /// One broker: its pod, as in `status`, or host:port (default: every master)
+    #[arg(short = 'b', long = "broker", value_name = "BROKER")]
     address: Option<String>,
-    /// Broker name, as in `cluster list`
+    /// The master of this broker group, as in `cluster list`
     #[arg(long, value_name = "NAME", conflicts_with = "address")]
     name: Option<String>,
 }
@@ -80,8 +82,8 @@ impl BrokerSelector {
         if let Some(name) = &self.name {
             ensure!(
                 known.contains(name),
-                "there is no broker {name}; there is {}",
-                known.join(", ")
+                "there is no broker {name}; the name servers know {}",
+                and_list(&known)
             );
             groups.retain(|group, _| group == name);
         }
@@ -92,9 +94,12 @@ impl BrokerSelector {
     }
 
     /// With an address no name server is needed.
-    fn admin(&self, global: &GlobalArgs) -> Result<AdminClient> {
-        match &self.address {
-            Some(address) => Ok(broker_admin(address)),
+    async fn admin(&mut self, global: &GlobalArgs) -> Result<AdminClient> {
+        match &mut self.address {
+            Some(address) => {
+                *address = address_of(global, address).await?;
+                Ok(broker_admin(address))
+            }
             None => Ok(admin(&global.name_servers()?)),
         }
     }
@@ -102,8 +107,8 @@ impl BrokerSelector {
 
 pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<()> {
     match command {
-        BrokerCommand::Status(args) => {
-            let admin = args.which.admin(global)?;
+        BrokerCommand::Status(mut args) => {
+            let admin = args.which.admin(global).await?;
             let mut all = BTreeMap::new();
             for address in args
                 .which
@@ -117,10 +122,10 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
                 }
                 all.insert(address, stats);
             }
-            args.output.show(&all, || show(&all))
+            show(&admin, &all, args.output).await
         }
-        BrokerCommand::Config(args) => {
-            let admin = args.which.admin(global)?;
+        BrokerCommand::Config(mut args) => {
+            let admin = args.which.admin(global).await?;
             if !args.changes.is_empty() {
                 let addresses = args
                     .which
@@ -143,7 +148,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
                 all.values().any(|values| !values.is_empty()),
                 "no key contains `{wanted}`"
             );
-            args.output.show(&all, || show(&all))
+            show(&admin, &all, args.output).await
         }
     }
 }
@@ -161,11 +166,12 @@ async fn change_config(
     let (mut worst, mut effects) = (MessageLossToConfirm::Deleted, Vec::new());
     for address in addresses {
         let present = admin.broker_config(address).await?.values;
+        let broker = name_at(admin, address).await;
         for (key, new) in &changes {
             // Brokers accept a change of a key that they do not have. Some keys have a second name.
             let old = (present.get(key))
                 .or_else(|| present.get(find_key(key)?.name))
-                .with_context(|| format!("{address} has no key {key}; nothing was changed"))?;
+                .with_context(|| format!("{broker} has no key {key}; nothing was changed"))?;
             let Some(loss) = message_loss(key, old, new) else {
                 continue;
             };
@@ -177,7 +183,7 @@ async fn change_config(
                 MessageLossToConfirm::Deleted => "can delete",
             };
             effects.push(format!(
-                "{key}={new} instead of {old} {verb} messages on {address}"
+                "{key}={new} instead of {old} {verb} messages on {broker}"
             ));
         }
     }
@@ -187,7 +193,9 @@ async fn change_config(
     for address in addresses {
         let remark = admin.update_broker_config(address, &changes).await?;
         say!(
-            "update broker config success, {address}{}",
+            "changed {} on {}{}",
+            and_list(changes.keys()),
+            name_at(admin, address).await,
             remark.map(|r| format!(" ({r})")).unwrap_or_default()
         );
     }
@@ -232,11 +240,22 @@ fn parse_key_value(text: &str) -> Result<(String, String)> {
     }
 }
 
-fn show(all: &BTreeMap<String, BTreeMap<String, String>>) {
+/// `all` has the keys and values of each address.
+async fn show(
+    admin: &AdminClient,
+    all: &BTreeMap<String, BTreeMap<String, String>>,
+    output: OutputFormat,
+) -> Result<()> {
+    if output != OutputFormat::Table {
+        return output.print(all);
+    }
+    let mut table = TextTable::new(["BROKER", "KEY", "VALUE"]);
     for (address, values) in all {
-        say!("============{address}============");
+        let broker = name_at(admin, address).await;
         for (key, value) in values {
-            say!("{key:<40} = {value}");
+            table.row([broker.clone(), key.clone(), sanitize(value).into_owned()]);
         }
     }
+    table.print();
+    Ok(())
 }

@@ -1,20 +1,20 @@
-//! The commands `cluster list`, which shows the same as mqadmin's clusterList, and `cluster
-//! failover`.
+//! The commands `cluster list` and `cluster failover`.
 
 use admin::{AdminClient, AdminError, BrokerRuntimeInfo};
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
+use protocol::constants::MASTER_ID;
 use serde::Serialize;
 
-use super::failover;
-use crate::client::{admin, block_on};
+use super::{failover, names};
+use crate::client::{admin, block_on, local_pod_at};
 use crate::output::{OutputFormat, TextTable, or_dash, print};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ClusterCommand {
     /// Show all clusters with their brokers, addresses and load
     List(ClusterListArgs),
-    /// Show the epoch, the master, the in-sync set and the last election of groups with failover
+    /// Show the master, the members in sync and the last election of groups that elect their master
     Failover(ClusterListArgs),
 }
 
@@ -37,6 +37,7 @@ struct ClusterListBrokerRow {
     cluster: String,
     broker_name: String,
     broker_id: i64,
+    pod: Option<String>,
     address: String,
     version: Option<String>,
     in_tps: Option<f64>,
@@ -63,11 +64,7 @@ pub(crate) async fn run(name_servers: &str, command: ClusterCommand) -> Result<(
             ensure!(failures.is_empty(), "{}", failures.join("; "));
             Ok(())
         }
-        ClusterCommand::Failover(args) => {
-            let groups = admin(name_servers).controller_groups().await?;
-            args.output
-                .show(&groups, || print(&failover::groups_text(&groups)))
-        }
+        ClusterCommand::Failover(args) => failover::show(&admin(name_servers), args.output).await,
     }
 }
 
@@ -101,6 +98,7 @@ async fn brokers(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
                     cluster: cluster.clone(),
                     broker_name: data.broker_name.clone(),
                     broker_id: *id,
+                    pod: names::pod_of(&stats).or_else(|| local_pod_at(address)),
                     address: address.clone(),
                     version: stats.version_desc,
                     in_tps: stats.put_tps,
@@ -119,27 +117,23 @@ async fn brokers(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
 
 fn table(brokers: &[ClusterListBrokerRow]) -> TextTable {
     let mut table = TextTable::new([
-        "#Cluster Name",
-        "#Broker Name",
-        "#BID",
-        "#Addr",
-        "#Version",
-        "#InTPS",
-        "#OutTPS",
-        "#SPACE",
-        "#ACTIVATED",
+        "CLUSTER", "BROKER", "POD", "ADDRESS", "ROLE", "IN/S", "OUT/S", "DISK",
     ]);
     for b in brokers {
         table.row([
             b.cluster.clone(),
             b.broker_name.clone(),
-            b.broker_id.to_string(),
+            or_dash(b.pod.as_ref()),
             b.address.clone(),
-            or_dash(b.version.as_ref()),
-            or_dash(b.in_tps.map(|tps| format!("{tps:.2}"))),
-            or_dash(b.out_tps.map(|tps| format!("{tps:.2}"))),
-            or_dash(b.disk_ratio.map(|ratio| format!("{ratio:.4}"))),
-            b.active.to_string(),
+            if b.broker_id == MASTER_ID {
+                "master"
+            } else {
+                "slave"
+            }
+            .to_owned(),
+            or_dash(b.in_tps.map(|tps| format!("{tps:.1}"))),
+            or_dash(b.out_tps.map(|tps| format!("{tps:.1}"))),
+            or_dash(b.disk_ratio.map(|ratio| format!("{:.0}%", ratio * 100.0))),
         ]);
     }
     table
@@ -155,6 +149,7 @@ mod tests {
             cluster: "c".to_owned(),
             broker_name: "b".to_owned(),
             broker_id: 0,
+            pod: None,
             address: "b:1".to_owned(),
             version: None,
             in_tps: None,
@@ -165,6 +160,6 @@ mod tests {
         };
         let text = table(&[row]).text();
         let cells = Vec::from_iter(text.split_whitespace()).join(" ");
-        assert!(cells.ends_with("c b 0 b:1 - - - - false"), "{text}");
+        assert!(cells.ends_with("c b - b:1 master - - -"), "{text}");
     }
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use admin::{
-    AdminClient, ConsumerGroupDescription, ConsumerGroupSummary, LiteTopicLagSummary,
-    OffsetResetTarget, consumer_lag, require_masters,
+    AdminClient, ConsumerGroupDescription, ConsumerGroupHistory, ConsumerGroupSummary,
+    LiteTopicLagSummary, OffsetResetTarget, consumer_lag, require_masters,
 };
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
@@ -72,8 +72,10 @@ pub(crate) struct ConsumerResetArgs {
     output: OutputFormat,
 }
 
-/// Longer than the five seconds in which clients commit their offsets.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(6);
+/// While messages wait or fail, `describe` takes samples of the offsets until they decide whether
+/// the group keeps up, but no more than these.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(3);
+const MAX_SAMPLES: u32 = 10;
 
 fn reset_target(text: &str) -> Result<OffsetResetTarget> {
     let ms = match (text, text.strip_prefix('-')) {
@@ -90,16 +92,10 @@ pub(crate) async fn run(name_servers: &str, command: ConsumerCommand) -> Result<
     match command {
         ConsumerCommand::List { output } => {
             let groups = admin.group_summaries().await?;
-            output.show(&groups, || {
-                print_groups(["GROUP", "MEMBERS", "TPS", "LAG"], &groups)
-            })
+            output.show(&groups, || print_groups(&groups))
         }
         ConsumerCommand::Describe { group, output } => {
-            let mut found = admin.describe_group(&group, &[]).await?;
-            if let Some(first) = found.take_if(|first| first.has_failures) {
-                tokio::time::sleep(SAMPLE_INTERVAL).await;
-                found = admin.describe_group(&group, &first.queues).await?;
-            }
+            let found = describe(&admin, &group).await?;
             let found = found.with_context(|| format!("no broker knows the group {group}"))?;
             output.show(&found, || print_description(&found))?;
             let missing = found.missing.silent.join(", ");
@@ -115,6 +111,23 @@ pub(crate) async fn run(name_servers: &str, command: ConsumerCommand) -> Result<
             None => show_all_groups(&admin, args.output).await,
         },
     }
+}
+
+async fn describe(admin: &AdminClient, group: &str) -> Result<Option<ConsumerGroupDescription>> {
+    let mut history = ConsumerGroupHistory::default();
+    let mut found = admin.describe_group(group, &mut history).await?;
+    for sample in 0..MAX_SAMPLES {
+        if !found.as_ref().is_some_and(|found| found.needs_more_samples) {
+            break;
+        }
+        if sample == 0 {
+            let limit = format_duration(SAMPLE_INTERVAL * MAX_SAMPLES);
+            eprintln!("messages wait or fail; measuring the rates for up to {limit}");
+        }
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        found = admin.describe_group(group, &mut history).await?;
+    }
+    Ok(found)
 }
 
 fn print_description(group: &ConsumerGroupDescription) {
@@ -161,6 +174,10 @@ fn print_description(group: &ConsumerGroupDescription) {
             data.topic,
             sanitize(&data.sub_string)
         );
+    }
+    let rates = group.rates;
+    if let Some((produced, consumed)) = rates.produced_per_second.zip(rates.consumed_per_second) {
+        say!("Messages a second: {produced:.1} produced, {consumed:.1} consumed");
     }
     for finding in &group.findings {
         say!("{:?}: {}", finding.level, sanitize(&finding.to_string()));
@@ -214,7 +231,7 @@ pub(super) fn note_covered_brokers(route: &TopicRouteData) {
         .map(|data| data.broker_name.as_str())
         .collect();
     eprintln!(
-        "this covers {}, and no broker that is down",
+        "note: only the registered brokers were asked ({}); repeat this for a broker that is down",
         names.join(", ")
     );
 }
@@ -294,16 +311,16 @@ async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArg
             (queue, row)
         })
         .collect();
-    let json = json!({"group": group, "consumeTps": stats.consume_tps, "diffTotal": consumer_lag(&stats), "queues": rows.iter().map(|(_, r)| r).collect::<Vec<_>>()});
+    let json = json!({"group": group, "diffTotal": consumer_lag(&stats), "queues": rows.iter().map(|(_, r)| r).collect::<Vec<_>>()});
     args.output.show(&json, || {
         let mut table = TextTable::new([
-            "#Topic",
-            "#Broker Name",
-            "#QID",
-            "#Broker Offset",
-            "#Consumer Offset",
-            "#Diff",
-            "#LastTime",
+            "TOPIC",
+            "BROKER",
+            "QUEUE",
+            "BROKER OFFSET",
+            "CONSUMER OFFSET",
+            "LAG",
+            "LAST MESSAGE",
         ]);
         for (queue, o) in stats.offset_table.iter() {
             table.row([
@@ -317,11 +334,7 @@ async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArg
             ]);
         }
         table.print();
-        say!(
-            "\nConsume TPS: {:.2}\nConsume Diff Total: {}",
-            stats.consume_tps,
-            consumer_lag(&stats)
-        );
+        say!("\nTotal lag: {}", consumer_lag(&stats));
     })
 }
 
@@ -331,25 +344,23 @@ async fn show_all_groups(admin: &AdminClient, output: OutputFormat) -> Result<()
         .iter()
         .map(|g| {
             json!({
-                "group": g.group, "count": g.members, "consumeTps": g.consume_tps,
+                "group": g.group, "count": g.members, "consumedPerSecond": g.consumed_per_second,
                 "diffTotal": g.lag,
             })
         })
         .collect();
-    output.show(&json, || {
-        print_groups(["#Group", "#Count", "#TPS", "#Diff Total"], &groups)
-    })
+    output.show(&json, || print_groups(&groups))
 }
 
-fn print_groups(header: [&str; 4], groups: &[ConsumerGroupSummary]) {
-    let mut table = TextTable::new(header);
+fn print_groups(groups: &[ConsumerGroupSummary]) {
+    let mut table = TextTable::new(["GROUP", "MEMBERS", "CONSUMED/S", "LAG"]);
     for row in groups {
         let members = match row.members {
             0 => "OFFLINE".to_owned(),
             count => count.to_string(),
         };
-        let tps = format!("{:.2}", row.consume_tps);
-        table.row([row.group.clone(), members, tps, row.lag.to_string()]);
+        let rate = or_dash(row.consumed_per_second.map(|rate| format!("{rate:.1}")));
+        table.row([row.group.clone(), members, rate, row.lag.to_string()]);
     }
     table.print();
 }

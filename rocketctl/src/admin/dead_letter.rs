@@ -11,6 +11,7 @@ use clap::{Args, Subcommand};
 use protocol::body::{MessageQueue, TopicRouteData};
 use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
 use protocol::message::property;
+use protocol::wording::plural;
 use serde::Serialize;
 
 use super::consumer::{note_covered_brokers, require_group};
@@ -102,7 +103,7 @@ async fn newest(
     let missing = found.missing.silent.join(", ");
     ensure!(missing.is_empty(), "cannot read {topic} on {missing}");
     if found.next.is_some() {
-        eprintln!("there are more than {max} dead letters; see --max");
+        eprintln!("there are more dead letters than --max {max}");
     }
     Ok((route, found.messages))
 }
@@ -171,6 +172,6 @@ async fn resend(admin: &AdminClient, args: &DeadLetterResendArgs) -> Result<()> 
         "{failed} of {} were not resent, or not acknowledged",
         rows.len()
     );
-    say!("resent {} dead letters of {group}", rows.len());
+    say!("resent {} of {group}", plural(rows.len(), "dead letter"));
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! The command `promote`, and what other commands show about groups with failover.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use admin::{AdminClient, AdminError};
@@ -11,12 +12,12 @@ use protocol::controller::{
     BrokerGroupFailoverStatus, ControllerBrokerGroupState, ReplicaFailoverStatus, ReplicaId,
 };
 use protocol::response_code::{self, REQUEST_CODE_NOT_SUPPORTED};
+use protocol::wording::and_list;
 
+use super::names::{self, PROBE_TIMEOUT, is_called, name_at};
 use crate::confirm::ConfirmArgs;
-use crate::output::{TextTable, time};
+use crate::output::{OutputFormat, TextTable, or_dash, print, time};
 
-/// Limit for a server that is only asked what it is.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limit of the wait for the new leader of a dledger group.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit of the wait for the new master in the routes.
@@ -25,9 +26,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Args, Debug)]
 pub(crate) struct PromoteToMasterArgs {
-    /// Broker name, as in `cluster list`
+    /// Broker group, as in `cluster list`; or the pod that becomes the master of its group
+    #[arg(value_name = "GROUP|POD")]
     group: String,
-    /// The new master: its address, or its id such as `2` or `n1` (default: the best other member)
+    /// The new master: its pod, its address, or its id such as `2` or `n1` (default: the best other
+    /// member)
     #[arg(long, value_name = "MEMBER")]
     to: Option<String>,
     /// If the master is gone, also take a member that may lack acknowledged messages
@@ -69,8 +72,16 @@ pub(crate) fn fixed_roles_error(name: &str) -> anyhow::Error {
 
 pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> Result<()> {
     args.confirm.confirm_loss(args.accept_loss)?;
-    let (group, to) = (args.group.as_str(), args.to.as_deref());
     let mut registered = admin.cluster_info().await?.broker_addr_table;
+    let pod = if args.to.is_none() && !registered.contains_key(&args.group) {
+        names::find(admin, &args.group).await.ok()
+    } else {
+        None
+    };
+    let (group, to) = match &pod {
+        Some(pod) => (pod.group.as_str(), Some(pod.address.as_str())),
+        None => (args.group.as_str(), args.to.as_deref()),
+    };
     let addresses = (registered.remove(group))
         .map_or_else(Vec::new, |data| data.broker_addrs.into_values().collect());
     let impatient = admin.clone().with_timeout(PROBE_TIMEOUT);
@@ -86,7 +97,7 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
         match mode {
             Ok(QueriedBrokerElectionStatus::Controller(_)) => has_controller = true,
             Ok(QueriedBrokerElectionStatus::DLedger(status)) => {
-                dledger.push((address.as_str(), *status))
+                dledger.push(DLedgerReplica::new(admin, address, *status).await);
             }
             Ok(QueriedBrokerElectionStatus::Fixed) => is_fixed = true,
             Err(error) => failure = Some(error),
@@ -96,19 +107,7 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
         return Err(fixed_roles_error(group));
     }
     if !dledger.is_empty() {
-        let leaders = dledger
-            .iter()
-            .filter(|(_, s)| s.state == DLedgerState::Leader);
-        let leader = leaders.max_by_key(|(_, status)| status.term);
-        let (leader, _) = leader.with_context(|| no_dledger_leader(group))?;
-        let named = dledger.iter().find(|(address, _)| Some(*address) == to);
-        let to = named.map(|(_, status)| status.self_id.as_str()).or(to);
-        let id = transfer_leadership(admin, leader, to, args.accept_loss).await?;
-        let new = dledger.iter().find(|(_, status)| status.self_id == id);
-        if let Some((address, _)) = new {
-            await_registration(admin, group, address).await;
-        }
-        return Ok(());
+        return promote_dledger(admin, group, &dledger, to, args.accept_loss).await;
     }
     // Members without a master may not be registered, so only the controller knows the group.
     let groups = match admin.controller_groups().await {
@@ -117,16 +116,77 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
         }
         groups => groups?,
     };
-    let Some(status) = groups.iter().find(|status| status.broker_name == group) else {
+    let by_group = groups.iter().find(|status| status.broker_name == group);
+    let by_pod = || {
+        let has_pod = |status: &&BrokerGroupFailoverStatus| {
+            (status.members.values()).any(|member| member.report.addresses.pod == group)
+        };
+        let status = groups.iter().find(has_pod).filter(|_| to.is_none())?;
+        Some((status, Some(group)))
+    };
+    let Some((status, to)) = by_group.map(|status| (status, to)).or_else(by_pod) else {
         return Err(failure.map_or_else(
             || anyhow!("there is no broker {group}; `rocketctl cluster list` shows the names"),
             Into::into,
         ));
     };
+    let group = &status.broker_name;
     let member = to.map(|to| member_id(status, to)).transpose()?;
     let address = elect(admin, group, member, args.accept_loss).await?;
     await_registration(admin, group, &address).await;
     Ok(())
+}
+
+/// A member of a dledger group that has answered.
+struct DLedgerReplica {
+    name: String,
+    address: String,
+    status: DLedgerStatus,
+}
+
+impl DLedgerReplica {
+    async fn new(admin: &AdminClient, address: &str, status: DLedgerStatus) -> Self {
+        Self {
+            name: name_at(admin, address).await,
+            address: address.to_owned(),
+            status,
+        }
+    }
+
+    fn leader(members: &[Self]) -> Option<&Self> {
+        let leaders = (members.iter()).filter(|m| m.status.state == DLedgerState::Leader);
+        leaders.max_by_key(|m| m.status.term)
+    }
+}
+
+async fn promote_dledger(
+    admin: &AdminClient,
+    group: &str,
+    members: &[DLedgerReplica],
+    to: Option<&str>,
+    accept_loss: bool,
+) -> Result<()> {
+    let leader = DLedgerReplica::leader(members).with_context(|| no_dledger_leader(group))?;
+    let find = |to: &str| {
+        let is_meant =
+            |m: &&DLedgerReplica| m.address == to || m.status.self_id == to || is_pod(&m.name, to);
+        members.iter().find(is_meant).with_context(|| {
+            let known = and_list(members.iter().map(|m| &m.name));
+            format!("{group} has no running member {to}; it has {known}")
+        })
+    };
+    let to = to.map(find).transpose()?.map(|m| m.status.self_id.as_str());
+    let name = |id: &str| find(id).map_or_else(|_| id.to_owned(), |m| m.name.clone());
+    let id = transfer_leadership(admin, &leader.address, to, accept_loss, name).await?;
+    if let Ok(new) = find(&id) {
+        await_registration(admin, group, &new.address).await;
+    }
+    Ok(())
+}
+
+/// A number alone is an id, although it is also the end of a pod's name.
+fn is_pod(pod: &str, wanted: &str) -> bool {
+    wanted.contains('-') && is_called(pod, wanted)
 }
 
 pub(crate) fn no_dledger_leader(group: &str) -> String {
@@ -134,13 +194,14 @@ pub(crate) fn no_dledger_leader(group: &str) -> String {
 }
 
 fn member_id(status: &BrokerGroupFailoverStatus, wanted: &str) -> Result<ReplicaId> {
-    let addresses = (status.members.iter()).map(|(id, m)| (*id, &m.report.addresses.for_clients));
-    let by_address = addresses.clone().find(|(_, address)| *address == wanted);
+    let members = (status.members.iter()).map(|(id, m)| (*id, &m.report.addresses));
+    let named =
+        (members.clone()).find(|(_, at)| at.for_clients == wanted || is_pod(&at.pod, wanted));
     let by_id = wanted.parse().ok().filter(|id| *id > 0);
-    by_address.map(|(id, _)| id).or(by_id).with_context(|| {
-        let known: Vec<_> = addresses.map(|(id, at)| format!("{id} ({at})")).collect();
-        let (group, known) = (&status.broker_name, known.join(", "));
-        format!("{group} has no member {wanted}; there is {known}")
+    named.map(|(id, _)| id).or(by_id).with_context(|| {
+        let known = members.map(|(id, at)| format!("{} ({})", at.member_name(id), at.for_clients));
+        let (group, known) = (&status.broker_name, and_list(known));
+        format!("{group} has no running member {wanted}; it has {known}")
     })
 }
 
@@ -151,16 +212,30 @@ pub(crate) async fn elect(
     member: Option<ReplicaId>,
     accept_loss: bool,
 ) -> Result<String> {
+    let groups = admin.controller_groups().await.unwrap_or_default();
+    let mut members = BTreeMap::new();
+    for status in groups.into_iter().filter(|s| s.broker_name == group) {
+        members.extend(status.state.into_iter().flat_map(|state| state.members));
+        members.extend((status.members.into_iter()).map(|(id, m)| (id, m.report.addresses)));
+    }
+    // The controller calls members by their ids.
+    let with_names = |text: String| {
+        members.iter().fold(text, |text, (id, at)| {
+            text.replace(
+                &format!("member {id} "),
+                &format!("{} ", at.member_name(*id)),
+            )
+        })
+    };
     let elected = match admin.promote(group, member, accept_loss).await {
-        Err(AdminError::Refused { remark, .. }) if !remark.is_empty() => bail!("{remark}"),
+        Err(AdminError::Refused { remark, .. }) if !remark.is_empty() => bail!(with_names(remark)),
         elected => elected?,
     };
-    say!(
+    let line = format!(
         "member {} ({}) is the master of {group} in epoch {}",
-        elected.master_broker_id,
-        elected.master_address,
-        elected.master_epoch
+        elected.master_broker_id, elected.master_address, elected.master_epoch
     );
+    say!("{}", with_names(line));
     if let Some(loss) = elected.estimated_loss {
         say!("may be lost: {loss}");
     }
@@ -173,6 +248,7 @@ pub(crate) async fn transfer_leadership(
     leader: &str,
     to: Option<&str>,
     accept_loss: bool,
+    name_of_id: impl Fn(&str) -> String,
 ) -> Result<String> {
     ensure!(
         !accept_loss,
@@ -187,7 +263,11 @@ pub(crate) async fn transfer_leadership(
         let status = admin.dledger_status(leader).await?;
         let (new, group) = (status.leader_id, status.group);
         if to.map_or(!new.is_empty() && new != old, |to| to == new) {
-            say!("{new} is the leader of {group} in term {}", status.term);
+            say!(
+                "{} is the leader of {group} in term {}",
+                name_of_id(&new),
+                status.term
+            );
             return Ok(new);
         }
         ensure!(
@@ -259,7 +339,61 @@ fn election_text(state: &ControllerBrokerGroupState) -> String {
     format!("{} at {}", election.reason, time(election.time_ms))
 }
 
-pub(crate) fn groups_text(groups: &[BrokerGroupFailoverStatus]) -> String {
+/// The pod of a member, or else its address.
+fn table_name(state: &ControllerBrokerGroupState, id: ReplicaId) -> String {
+    match state.members.get(&id) {
+        Some(at) if at.pod.is_empty() => at.for_clients.clone(),
+        _ => state.member_name(id),
+    }
+}
+
+/// `cluster failover`: the groups of the controller, or else the dledger groups.
+pub(crate) async fn show(admin: &AdminClient, output: OutputFormat) -> Result<()> {
+    match admin.controller_groups().await {
+        Err(error) if error.code() == Some(REQUEST_CODE_NOT_SUPPORTED) => {}
+        groups => {
+            let groups = groups?;
+            return output.show(&groups, || print(&groups_text(&groups)));
+        }
+    }
+    let impatient = admin.clone().with_timeout(PROBE_TIMEOUT);
+    let mut table = TextTable::new(["GROUP", "TERM", "LEADER", "FOLLOWERS"]);
+    let (mut statuses, mut failures) = (Vec::new(), Vec::new());
+    for (group, data) in admin.cluster_info().await?.broker_addr_table {
+        let mut members = Vec::new();
+        for address in data.broker_addrs.values() {
+            match QueriedBrokerElectionStatus::of(&impatient, address).await {
+                Ok(QueriedBrokerElectionStatus::DLedger(status)) => {
+                    members.push(DLedgerReplica::new(admin, address, *status).await);
+                }
+                Ok(_) => {}
+                Err(error) => failures.push(error.to_string()),
+            }
+        }
+        if members.is_empty() {
+            continue;
+        }
+        let followers = (members.iter()).filter(|m| m.status.state == DLedgerState::Follower);
+        table.row([
+            group,
+            or_dash(members.iter().map(|m| m.status.term).max()),
+            DLedgerReplica::leader(&members).map_or("none".to_owned(), |m| m.name.clone()),
+            Vec::from_iter(followers.map(|m| m.name.as_str())).join(","),
+        ]);
+        statuses.extend(members.into_iter().map(|m| m.status));
+    }
+    if !statuses.is_empty() {
+        output.show(&statuses, || table.print())?;
+    }
+    ensure!(failures.is_empty(), "{}", failures.join("; "));
+    ensure!(
+        !statuses.is_empty(),
+        "no broker group elects its master: the cluster has no controller and no dledger group (docs/failover.md)"
+    );
+    Ok(())
+}
+
+fn groups_text(groups: &[BrokerGroupFailoverStatus]) -> String {
     let mut table = TextTable::new(["GROUP", "EPOCH", "MASTER", "IN SYNC", "LAST ELECTION"]);
     let mut problems = String::new();
     for status in groups {
@@ -271,17 +405,16 @@ pub(crate) fn groups_text(groups: &[BrokerGroupFailoverStatus]) -> String {
                 problems += &format!("{name} has no master: {problem}\n");
                 "none".to_owned()
             }
-            None => of(|state| match state.members.get(&state.master) {
-                Some(at) => format!("{} ({})", state.master, at.for_clients),
-                None => state.master.to_string(),
-            }),
+            None => of(|state| table_name(state, state.master)),
         };
         let epoch = of(|state| state.epoch.to_string());
         table.row([
             name.clone(),
             epoch,
             master,
-            of(in_sync_text),
+            of(|state| {
+                Vec::from_iter(state.in_sync.iter().map(|id| table_name(state, *id))).join(",")
+            }),
             of(election_text),
         ]);
     }

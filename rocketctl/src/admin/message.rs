@@ -1,6 +1,6 @@
 //! The commands `message view` and `message query`.
 
-use admin::{MessageExt, MessageKeyKind, MessageKeyQuery};
+use admin::{MessageConsumption, MessageExt, MessageKeyKind, MessageKeyQuery};
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use protocol::message::MessageId;
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::client::admin;
 use crate::message::shown_body;
-use crate::output::{OutputFormat, TextTable, sanitize, time};
+use crate::output::{OutputFormat, TextTable, or_dash, sanitize, time};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum MessageCommand {
@@ -70,7 +70,14 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
             let Some(message) = found else {
                 bail!("no message has the id {}", args.id)
             };
-            args.output.show(&value(&message), || print(&message))
+            // Whoever may read a message need not be allowed to see the groups.
+            let groups = admin.consumption_of(&message).await.ok();
+            let mut json = value(&message);
+            json["groups"] = json!(groups);
+            args.output.show(&json, || {
+                print(&message);
+                print_consumption(groups.as_deref().unwrap_or_default());
+            })
         }
         MessageCommand::Query(args) => {
             let route = admin.require_route(&args.topic).await?;
@@ -82,8 +89,7 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
                 .await?;
             let values: Vec<Value> = found.iter().map(value).collect();
             args.output.show(&values, || {
-                let mut table =
-                    TextTable::new(["#Message ID", "#QID", "#Offset", "#Stored", "#Body"]);
+                let mut table = TextTable::new(["ID", "QUEUE", "OFFSET", "STORED", "BODY"]);
                 for m in &found {
                     let unique = m.properties.get("UNIQ_KEY").unwrap_or(&m.msg_id).clone();
                     table.row([
@@ -120,26 +126,43 @@ pub(crate) fn value(m: &MessageExt) -> Value {
     })
 }
 
+fn print_consumption(groups: &[MessageConsumption]) {
+    if groups.is_empty() {
+        return;
+    }
+    let mut table = TextTable::new(["GROUP", "STATE", "FAILURES"]);
+    for row in groups {
+        let failures = or_dash(row.copy.as_ref().map(|copy| copy.reconsume_times));
+        table.row([row.group.clone(), row.text.to_owned(), failures]);
+    }
+    say!("");
+    table.print();
+}
+
 fn print(m: &MessageExt) {
     let property = |name: &str| m.properties.get(name).cloned().unwrap_or_default();
     let rows = [
-        ("OffsetID:", m.msg_id.clone()),
+        ("Id:", m.unique_id().to_owned()),
+        ("Offset id:", m.msg_id.clone()),
         ("Topic:", m.topic.clone()),
-        ("Tags:", format!("[{}]", property("TAGS"))),
-        ("Keys:", format!("[{}]", property("KEYS"))),
-        ("Queue ID:", m.queue_id.to_string()),
-        ("Queue Offset:", m.queue_offset.to_string()),
-        ("CommitLog Offset:", m.physical_offset.to_string()),
-        ("Reconsume Times:", m.reconsume_times.to_string()),
-        ("Born Timestamp:", time(m.born_timestamp)),
-        ("Store Timestamp:", time(m.store_timestamp)),
-        ("Born Host:", m.born_host.to_string()),
-        ("Store Host:", m.store_host.to_string()),
-        ("System Flag:", m.sys_flag.to_string()),
+        ("Tag:", property("TAGS")),
+        ("Keys:", property("KEYS")),
+        ("Queue:", m.queue_id.to_string()),
+        ("Offset:", m.queue_offset.to_string()),
+        ("Log offset:", m.physical_offset.to_string()),
+        ("Attempts:", m.reconsume_times.to_string()),
+        (
+            "Sent:",
+            format!("{} by {}", time(m.born_timestamp), m.born_host),
+        ),
+        (
+            "Stored:",
+            format!("{} on {}", time(m.store_timestamp), m.store_host),
+        ),
         ("Properties:", json!(m.properties).to_string()),
-        ("Message Body:", shown_body(m, usize::MAX)),
+        ("Body:", shown_body(m, usize::MAX)),
     ];
     for (name, value) in rows {
-        say!("{name:<20} {}", sanitize(&value));
+        say!("{name:<12} {}", sanitize(&value));
     }
 }

@@ -3,13 +3,15 @@
 use std::cell::Cell;
 
 use admin::AdminClient;
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
+use operator_core::validate::size_bytes;
 use protocol::body::UserInfo;
 use protocol::quota::{Quota, QuotaKind};
 use serde_json::json;
 
-use super::user::{TargetBrokerArgs, masters};
+use super::names::name_at;
+use super::user::{TargetBrokerArgs, masters, warn_if_users_are_unused};
 use crate::global_args::GlobalArgs;
 use crate::output::{OutputFormat, TextTable};
 
@@ -65,14 +67,14 @@ struct QuotaLimitArgs {
     /// Messages a second that producers may send
     #[arg(long, value_name = "N")]
     messages_in: Option<u64>,
-    /// Bytes a second that producers may send
-    #[arg(long, value_name = "N")]
+    /// Bytes a second that producers may send, such as 500000 or 10Mi
+    #[arg(long, value_name = "SIZE", value_parser = size)]
     bytes_in: Option<u64>,
     /// Messages a second that consumers may get
     #[arg(long, value_name = "N")]
     messages_out: Option<u64>,
-    /// Bytes a second that consumers may get
-    #[arg(long, value_name = "N")]
+    /// Bytes a second that consumers may get, such as 500000 or 10Mi
+    #[arg(long, value_name = "SIZE", value_parser = size)]
     bytes_out: Option<u64>,
     /// Connections that may send or consume
     #[arg(long, value_name = "N")]
@@ -80,6 +82,11 @@ struct QuotaLimitArgs {
     /// Pulls and pops that may wait
     #[arg(long, value_name = "N")]
     waiting_polls: Option<u64>,
+}
+
+fn size(text: &str) -> Result<u64> {
+    let bytes = size_bytes(text).and_then(|bytes| u64::try_from(bytes).ok());
+    bytes.context("expected a size such as 500000, 512Ki, 10Mi or 1G")
 }
 
 impl QuotaLimitArgs {
@@ -142,7 +149,11 @@ async fn change(
         };
         if let Some(quota) = changed {
             is_known = true;
-            say!("{noun} {name} on {master}: {}", describe(quota));
+            let broker = name_at(&admin, master).await;
+            say!("{noun} {name} on {broker}: {}", describe(quota));
+            if matches!(owner.scope, QuotaScope::User) && !quota.is_empty() {
+                warn_if_users_are_unused(&admin, master).await;
+            }
         }
     }
     ensure!(is_known, "there is no {noun} {name}");
@@ -206,13 +217,19 @@ async fn list(global: &GlobalArgs, args: QuotaListArgs) -> Result<()> {
     let (admin, masters) = masters(global, &args.target).await?;
     let mut all = Vec::new();
     for master in &masters {
+        let broker = name_at(&admin, master).await;
         for user in admin.users(master, "").await? {
             let quota = user.quota.unwrap_or_default();
-            all.push((QuotaScope::User.noun(), user.username, quota, master));
+            all.push((
+                QuotaScope::User.noun(),
+                user.username,
+                quota,
+                broker.clone(),
+            ));
         }
         for (name, topic) in admin.topic_configs(master).await?.topic_config_table {
             let quota = Quota::of_attributes(&topic.attributes);
-            all.push((QuotaScope::Topic.noun(), name, quota, master));
+            all.push((QuotaScope::Topic.noun(), name, quota, broker.clone()));
         }
     }
     all.retain(|(_, _, quota, _)| !quota.is_empty());
@@ -225,7 +242,7 @@ async fn list(global: &GlobalArgs, args: QuotaListArgs) -> Result<()> {
     args.output.show(&rows, || {
         let mut table = TextTable::new(["SCOPE", "NAME", "LIMITS", "BROKER"]);
         for (scope, name, quota, broker) in &all {
-            let (scope, broker) = ((*scope).to_owned(), (*broker).clone());
+            let (scope, broker) = ((*scope).to_owned(), broker.clone());
             table.row([scope, name.clone(), describe(*quota), broker]);
         }
         table.print();

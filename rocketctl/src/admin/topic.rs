@@ -1,29 +1,39 @@
-//! The commands `topic create`, `list`, `route` and `delete`.
+//! The commands `topic create`, `list`, `describe`, `route` and `delete`.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use admin::{
-    AdminClient, AdminError, MAX_NAME_LENGTH, TopicConfigPatch, is_system_topic, is_valid_name,
-    perm_text,
+    AdminClient, AdminError, MAX_NAME_LENGTH, TopicConfigPatch, consumer_lag, is_system_group,
+    is_system_topic, is_valid_name, perm_text, route_brokers,
 };
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
-use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig, TopicRouteData};
 use protocol::constants::MASTER_ID;
+use serde::Serialize;
 
+use super::names::{address_of, name_at};
 use crate::client::admin;
 use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
-use crate::output::{OutputFormat, TextTable};
+use crate::global_args::GlobalArgs;
+use crate::output::{OutputFormat, TextTable, sanitize, time};
 
 /// The number of queues of a new topic on each broker, unless it is given.
 const DEFAULT_QUEUES: i32 = 8;
+/// Limit of the routes that `list` asks for at the same time.
+const CONCURRENT_ROUTES: usize = 32;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum TopicCommand {
     /// Create or change a topic on every master of a cluster. Options that are not given keep
     /// their values
     Create(TopicCreateArgs),
-    /// List all topics
+    /// List all topics with their queues and brokers
     List(TopicListArgs),
-    /// Show the queues and brokers of a topic
+    /// Show the settings of a topic, the messages in each queue, and the groups that consume it
+    Describe(TopicRouteArgs),
+    /// Show the masters and slaves to which the name servers send the clients of a topic
     Route(TopicRouteArgs),
     /// Delete a topic and its messages from brokers and name servers
     Delete(TopicDeleteArgs),
@@ -48,8 +58,8 @@ pub(crate) struct TopicCreateArgs {
     /// Only the brokers of this cluster (default: all clusters)
     #[arg(short = 'c', long)]
     cluster: Option<String>,
-    /// Only on the broker with this address, host:port
-    #[arg(short = 'b', long, value_name = "ADDR", conflicts_with = "cluster")]
+    /// Only on this broker: its pod, as in `status`, or host:port
+    #[arg(short = 'b', long, value_name = "BROKER", conflicts_with = "cluster")]
     broker: Option<String>,
     /// Keep the order of messages when brokers are added or removed
     #[arg(long)]
@@ -91,10 +101,16 @@ pub(crate) struct TopicDeleteArgs {
     confirm: ConfirmArgs,
 }
 
-pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()> {
-    let admin = admin(name_servers);
+pub(crate) async fn run(global: &GlobalArgs, command: TopicCommand) -> Result<()> {
+    let admin = admin(&global.name_servers()?);
     match command {
-        TopicCommand::Create(args) => create(&admin, &args).await,
+        TopicCommand::Create(mut args) => {
+            if let Some(broker) = &mut args.broker {
+                *broker = address_of(global, broker).await?;
+            }
+            create(&admin, &args).await
+        }
+        TopicCommand::Describe(args) => describe(&admin, &args).await,
         TopicCommand::List(args) => {
             let found = match &args.cluster {
                 Some(cluster) => {
@@ -110,13 +126,9 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
                     || info.broker_addr_table.contains_key(topic)
                     || is_system_topic(topic)
             };
-            let topics: Vec<String> = found
-                .topic_list
-                .into_iter()
-                .filter(|t| args.all || !made_by_brokers(t))
-                .collect();
-            args.output
-                .show(&topics, || topics.iter().for_each(|t| say!("{t}")))
+            let topics = found.topic_list.into_iter();
+            let topics = topics.filter(|t| args.all || !made_by_brokers(t));
+            list(&admin, topics.collect(), args.output).await
         }
         TopicCommand::Route(args) => {
             let route = admin.require_route(&args.topic).await?;
@@ -161,6 +173,163 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
     }
 }
 
+#[derive(Serialize)]
+struct TopicSummary {
+    name: String,
+    /// The queues that consumers read, on all brokers together.
+    queues: i32,
+    /// What at least one broker permits.
+    perm: String,
+    brokers: BTreeSet<String>,
+}
+
+impl TopicSummary {
+    fn new(name: String, route: &TopicRouteData) -> Self {
+        let queues = &route.queue_datas;
+        Self {
+            name,
+            queues: queues.iter().map(|data| data.read_queue_nums).sum(),
+            perm: perm_text(queues.iter().fold(0, |perm, data| perm | data.perm)),
+            brokers: queues.iter().map(|data| data.broker_name.clone()).collect(),
+        }
+    }
+
+    fn brokers_text(&self) -> String {
+        Vec::from_iter(self.brokers.iter().map(String::as_str)).join(",")
+    }
+}
+
+async fn list(admin: &AdminClient, topics: Vec<String>, output: OutputFormat) -> Result<()> {
+    let rows = stream::iter(topics).map(async |topic| {
+        let route = admin.topic_route(&topic).await?;
+        anyhow::Ok(TopicSummary::new(topic, &route.unwrap_or_default()))
+    });
+    let rows: Vec<_> = rows.buffered(CONCURRENT_ROUTES).try_collect().await?;
+    output.show(&rows, || {
+        let mut table = TextTable::new(["TOPIC", "QUEUES", "PERM", "BROKERS"]);
+        for row in &rows {
+            let (queues, brokers) = (row.queues.to_string(), row.brokers_text());
+            table.row([row.name.clone(), queues, row.perm.clone(), brokers]);
+        }
+        table.print();
+    })
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct TopicDescription {
+    #[serde(flatten)]
+    summary: TopicSummary,
+    ordered: bool,
+    /// Each `key=value` that a broker has.
+    attributes: BTreeSet<String>,
+    offsets: Vec<QueueOffsets>,
+    lag_by_group: BTreeMap<String, i64>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct QueueOffsets {
+    broker_name: String,
+    queue_id: i32,
+    min_offset: i64,
+    max_offset: i64,
+    /// Store time of the newest message in milliseconds since 1970, or 0.
+    last_timestamp: i64,
+}
+
+impl TopicDescription {
+    async fn add_broker(&mut self, admin: &AdminClient, address: &str) -> admin::Result<()> {
+        let topic = &self.summary.name;
+        if let Some(config) = admin.topic_config(address, topic).await? {
+            self.ordered |= config.order;
+            let attributes = config.attributes.iter();
+            (self.attributes).extend(attributes.map(|(key, value)| format!("{key}={value}")));
+        }
+        for (queue, offsets) in admin.topic_stats(address, topic).await?.offset_table.iter() {
+            self.offsets.push(QueueOffsets {
+                broker_name: queue.broker_name.clone(),
+                queue_id: queue.queue_id,
+                min_offset: offsets.min_offset,
+                max_offset: offsets.max_offset,
+                last_timestamp: offsets.last_update_timestamp,
+            });
+        }
+        let groups = admin.topic_consume_by_who(address, topic).await?.group_list;
+        for group in groups.into_iter().filter(|group| !is_system_group(group)) {
+            let stats = admin.consume_stats(address, &group, Some(topic)).await?;
+            *self.lag_by_group.entry(group).or_default() += consumer_lag(&stats);
+        }
+        Ok(())
+    }
+
+    fn print(&self) {
+        let count = |queue: &QueueOffsets| queue.max_offset - queue.min_offset;
+        say!("Topic:       {}", self.summary.name);
+        say!("Brokers:     {}", self.summary.brokers_text());
+        say!("Permission:  {}", self.summary.perm);
+        say!("Ordered:     {}", if self.ordered { "yes" } else { "no" });
+        say!(
+            "Messages:    {}",
+            self.offsets.iter().map(count).sum::<i64>()
+        );
+        for attribute in &self.attributes {
+            say!("Attribute:   {}", sanitize(attribute));
+        }
+        let mut table = TextTable::new([
+            "BROKER",
+            "QUEUE",
+            "MIN OFFSET",
+            "MAX OFFSET",
+            "MESSAGES",
+            "LAST MESSAGE",
+        ]);
+        for queue in &self.offsets {
+            table.row([
+                queue.broker_name.clone(),
+                queue.queue_id.to_string(),
+                queue.min_offset.to_string(),
+                queue.max_offset.to_string(),
+                count(queue).to_string(),
+                time(queue.last_timestamp),
+            ]);
+        }
+        say!("\n{}", table.text());
+        if self.lag_by_group.is_empty() {
+            return say!("No group consumes this topic.");
+        }
+        let mut table = TextTable::new(["GROUP", "LAG"]);
+        for (group, lag) in &self.lag_by_group {
+            table.row([group.clone(), lag.to_string()]);
+        }
+        table.print();
+    }
+}
+
+async fn describe(admin: &AdminClient, args: &TopicRouteArgs) -> Result<()> {
+    let route = admin.require_route(&args.topic).await?;
+    let mut topic = TopicDescription {
+        summary: TopicSummary::new(args.topic.clone(), &route),
+        ordered: false,
+        attributes: BTreeSet::new(),
+        offsets: Vec::new(),
+        lag_by_group: BTreeMap::new(),
+    };
+    let mut failures = Vec::new();
+    for (broker, address) in route_brokers(&route) {
+        if let Err(error) = topic.add_broker(admin, &address).await {
+            failures.push(format!("{broker}: {error}"));
+        }
+    }
+    args.output.show(&topic, || topic.print())?;
+    ensure!(
+        failures.is_empty(),
+        "this is incomplete: {}",
+        failures.join("; ")
+    );
+    Ok(())
+}
+
 /// The settings of a new topic.
 pub(crate) fn default_config(topic: &str) -> TopicConfig {
     TopicConfig::new(topic, DEFAULT_QUEUES, PERM_READ | PERM_WRITE)
@@ -189,10 +358,15 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
         .plan_topic_patch(&masters, &default_config(topic), &patch)
         .await
         .with_context(|| format!("cannot read the settings of {topic}, so nothing was changed"))?;
-    let hidden: Vec<String> = changes
-        .iter()
-        .filter_map(|change| Some(format!("on {} {}", change.address, change.hiding_reason()?)))
-        .collect();
+    let mut hidden = Vec::new();
+    for change in &changes {
+        if let Some(reason) = change.hiding_reason() {
+            hidden.push(format!(
+                "on {} {reason}",
+                name_at(admin, &change.address).await
+            ));
+        }
+    }
     if !hidden.is_empty() {
         let effect = format!("this hides messages of {topic}: {}", hidden.join("; "));
         args.confirm
@@ -201,7 +375,10 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
     let report = admin.apply_topic_changes(&changes).await;
     for (change, result) in changes.iter().zip(&report.broker_results) {
         if result.is_ok() {
-            say!("create topic to {} success.", change.address);
+            say!(
+                "saved the topic {topic} on {}",
+                name_at(admin, &change.address).await
+            );
         }
     }
     report.into_result()?;
@@ -230,7 +407,7 @@ async fn delete(admin: &AdminClient, args: &TopicDeleteArgs) -> Result<()> {
         .await
         .into_result()
         .context("some servers may still have the topic")?;
-    say!("delete topic [{topic}] success.");
+    say!("deleted the topic {topic}");
     Ok(())
 }
 

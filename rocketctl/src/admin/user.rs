@@ -7,8 +7,10 @@ use admin::{AdminClient, TOOLS_GROUP, is_valid_name};
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand};
 use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
+use protocol::wording::plural;
 use serde_json::json;
 
+use super::names::{address_of, name_at};
 use crate::client::{admin, broker_admin};
 use crate::global_args::GlobalArgs;
 use crate::output::{OutputFormat, TextTable};
@@ -32,8 +34,8 @@ pub(crate) struct TargetBrokerArgs {
     /// Only the brokers of this cluster (default: all clusters)
     #[arg(short = 'c', long)]
     cluster: Option<String>,
-    /// Only the broker with this address, host:port
-    #[arg(short = 'b', long, value_name = "ADDR", conflicts_with = "cluster")]
+    /// Only this broker: its pod, as in `status`, or host:port
+    #[arg(short = 'b', long, value_name = "BROKER", conflicts_with = "cluster")]
     broker: Option<String>,
 }
 
@@ -89,8 +91,9 @@ pub(super) async fn masters(
     global: &GlobalArgs,
     target: &TargetBrokerArgs,
 ) -> Result<(AdminClient, Vec<String>)> {
-    if let Some(address) = &target.broker {
-        return Ok((broker_admin(address), vec![address.clone()]));
+    if let Some(broker) = &target.broker {
+        let address = address_of(global, broker).await?;
+        return Ok((broker_admin(&address), vec![address]));
     }
     let admin = admin(&global.name_servers()?);
     let masters = admin.masters(target.cluster.as_deref()).await?;
@@ -115,7 +118,11 @@ pub(crate) async fn run(global: &GlobalArgs, command: UserCommand) -> Result<()>
                 }
                 is_known = true;
                 admin.delete_user(&master, &args.user).await?;
-                say!("deleted {} on {master}", args.user);
+                say!(
+                    "deleted the user {} on {}",
+                    args.user,
+                    name_at(&admin, &master).await
+                );
             }
             if is_known {
                 Ok(())
@@ -251,15 +258,24 @@ async fn create(global: &GlobalArgs, args: UserCreateArgs) -> Result<()> {
             };
             admin.grant(&master, &acl).await?;
         }
-        say!("created {} on {master}", args.user);
-        // Whoever may create users may still not read the configuration.
-        if let Ok(config) = admin.broker_config(&master).await
-            && let Some(why) = auth_disabled_reason(&config.values)
-        {
-            eprintln!("{master} does not use its users yet: {why}");
-        }
+        say!(
+            "created the user {} on {}",
+            args.user,
+            name_at(&admin, &master).await
+        );
+        warn_if_users_are_unused(&admin, &master).await;
     }
     Ok(())
+}
+
+pub(super) async fn warn_if_users_are_unused(admin: &AdminClient, broker: &str) {
+    // Whoever may change users may still not read the configuration.
+    if let Ok(config) = admin.broker_config(broker).await
+        && let Some(why) = auth_disabled_reason(&config.values)
+    {
+        let name = name_at(admin, broker).await;
+        eprintln!("warning: {name} does not use its users yet: {why}");
+    }
 }
 
 /// Why a broker does not ask its users for their passwords.
@@ -279,13 +295,14 @@ async fn list(global: &GlobalArgs, args: UserListArgs) -> Result<()> {
     let mut all = Vec::new();
     for master in &masters {
         let acls = admin.acls(master, "", "").await?;
+        let broker = name_at(&admin, master).await;
         for user in admin.users(master, "").await? {
             let subject = format!("User:{}", user.username);
             let of_user = acls
                 .iter()
                 .filter(|acl| acl.subject.as_ref() == Some(&subject));
             let policies: Vec<PolicyInfo> = of_user.flat_map(|acl| acl.policies.clone()).collect();
-            all.push((master, user, policies));
+            all.push((broker.clone(), user, policies));
         }
     }
     let rows: Vec<_> = all
@@ -307,7 +324,7 @@ async fn list(global: &GlobalArgs, args: UserListArgs) -> Result<()> {
                 user.user_type.clone().unwrap_or_default(),
                 user.user_status.clone().unwrap_or_default(),
                 entries.join("; "),
-                (*broker).clone(),
+                broker.clone(),
             ]);
         }
         table.print();
@@ -323,7 +340,10 @@ async fn import(global: &GlobalArgs, args: UserImportArgs) -> Result<()> {
         }
         let kept = all - copied;
         say!(
-            "copied {copied} users with their permissions to {master}; {kept} existed there and stay as they are"
+            "copied {} with permissions to {}, and kept {} that existed there",
+            plural(copied, "user"),
+            name_at(&admin, &master).await,
+            plural(kept, "user")
         );
     }
     Ok(())

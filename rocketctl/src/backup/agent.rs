@@ -139,6 +139,12 @@ impl BackupAgentStatus {
             .then(|| self.error.clone().unwrap_or_else(unknown))
     }
 
+    /// Why the last attempt has failed, or else why there was no backup for too long.
+    fn failure(&self, now_ms: i64) -> Option<String> {
+        let error = self.error.clone().filter(|_| self.has_last_attempt_failed);
+        error.or_else(|| self.overdue(now_ms))
+    }
+
     /// Records an attempt without an error. A store that has less than its backup counts as saved
     /// only while it catches up.
     fn record_success(&mut self, began_ms: i64, copied: Option<u64>) {
@@ -251,6 +257,11 @@ impl SharedBackupAgentState {
             "rocketmq_backup_interval_seconds",
             "requested time between two backups",
             known.interval.as_secs_f64(),
+        );
+        page.flag(
+            "rocketmq_backup_last_attempt_failed",
+            "1 if the last attempt to make a backup has failed",
+            known.has_last_attempt_failed,
         );
         page.counter(
             "rocketmq_backup_failures",
@@ -493,7 +504,16 @@ fn serve(address: SocketAddr, shared: Arc<SharedBackupAgentState>) -> Result<()>
                        Path((namespace, pod)): Path<(String, String)>| {
         shared.has_data(&namespace, &pod)
     };
+    let health = async |State(shared): State<Arc<SharedBackupAgentState>>| match shared
+        .status
+        .lock()
+        .failure(now_ms())
+    {
+        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, why),
+        None => (StatusCode::OK, "ok".to_owned()),
+    };
     let app = Router::new()
+        .route("/health", get(health))
         .route("/metrics", get(metrics))
         .route("/backups", get(state))
         .route("/backups/{name}", put(ask))

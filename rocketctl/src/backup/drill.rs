@@ -53,7 +53,7 @@ pub(crate) struct RestoreDrillArgs {
     /// s3://bucket/directory, or a directory
     #[arg(long, value_name = "URL")]
     from: String,
-    /// A directory with room for the restored store. It is deleted again
+    /// A directory with room for the restored store, which is deleted after the drill
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
 }
@@ -321,9 +321,10 @@ async fn drill(from: &BackupRepository, directory: &Path) -> Result<String> {
     name_server.shutdown().await;
     let messages = checked?;
     Ok(format!(
-        "restored {} of {}; a broker serves {messages} messages",
+        "restored {} of {}; a broker serves {}",
         size(restored.restored_bytes),
-        time(restored.metadata_time_ms)
+        time(restored.metadata_time_ms),
+        protocol::wording::plural(messages, "message")
     ))
 }
 

@@ -14,17 +14,21 @@ use backup::{BackupCreateOutcome, BackupRepository, BackupSourceStore, NamedBack
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use operator_core::names;
+use protocol::wording::plural;
 use serde::Serialize;
 
 use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
-use crate::output::{OutputFormat, time};
+use crate::output::{OutputFormat, TextTable, format_duration, or_dash, time};
 use crate::time_args::{at, before, duration, now_ms};
+
+/// `list` shows the sizes of this many backups, because each costs a request.
+const MAX_LISTED_SIZES: usize = 50;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum BackupCommand {
     /// Save a broker's store while the broker runs. Uploads only what no earlier backup has
     Create(BackupCreateArgs),
-    /// List the times of all backups, and their names
+    /// List all backups with their times and names, and the newest with their sizes
     List(BackupListArgs),
     /// Read all objects that a restore needs, and compare their checksums
     Verify(BackupVerifyArgs),
@@ -37,6 +41,13 @@ pub(crate) enum BackupCommand {
     /// Fill the empty volume of a new cluster's broker from the backups of another cluster
     #[command(hide = true)]
     RestorePod(pod::RestorePodFromBackupArgs),
+}
+
+impl BackupCommand {
+    /// Whether it makes backups until it is stopped.
+    pub(crate) fn is_agent(&self) -> bool {
+        matches!(self, Self::Create(args) if args.every.is_some())
+    }
 }
 
 #[derive(Args, Debug)]
@@ -158,17 +169,22 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
         BackupCommand::List(args) => {
             let from = BackupRepository::open(&args.from)?;
             let mut names = from.names_by_time().await?;
+            let sizes = backup::sizes(&from, MAX_LISTED_SIZES).await?;
             let times = backup::list(&from).await?.into_iter();
             let rows: Vec<BackupListEntry> = times
                 .map(|time| BackupListEntry {
                     time,
+                    bytes: sizes.get(&time).copied(),
                     names: names.remove(&time).unwrap_or_default(),
                 })
                 .collect();
             args.output.show(&rows, || {
-                for row in &rows {
-                    say!("{}", row.line());
+                if rows.is_empty() {
+                    return eprintln!("{} contains no backup", args.from);
                 }
+                let mut table = TextTable::new(["TIME", "AGE", "SIZE", "NAMES"]);
+                rows.iter().for_each(|row| table.row(row.cells()));
+                table.print();
             })
         }
         BackupCommand::Verify(args) => {
@@ -181,8 +197,8 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
                 );
             }
             say!(
-                "{} objects with {} are sound",
-                verified.checked_object_count,
+                "checked {} with {}: the backup can be restored",
+                plural(verified.checked_object_count, "object"),
                 size(verified.checked_bytes)
             );
             Ok(())
@@ -249,9 +265,9 @@ async fn prune(args: &BackupPruneArgs) -> Result<()> {
     if let Some(since) = since {
         let pruned = backup::prune(&from, since, now_ms()).await?;
         say!(
-            "deleted {} backups and {} objects",
-            pruned.deleted_backup_count,
-            pruned.deleted_object_count
+            "deleted {} and {}",
+            plural(pruned.deleted_backup_count, "backup"),
+            plural(pruned.deleted_object_count, "object")
         );
     }
     Ok(())
@@ -305,13 +321,20 @@ fn ensure_name_unused(name: &str, other: &NamedBackup, url: &str, now_ms: i64) -
 struct BackupListEntry {
     /// When it began, in milliseconds since 1970.
     time: i64,
+    /// What a restore writes; known only for the newest backups.
+    bytes: Option<u64>,
     names: Vec<String>,
 }
 
 impl BackupListEntry {
-    fn line(&self) -> String {
-        let line = format!("{}  {}", time(self.time), self.names.join(", "));
-        line.trim_end().to_owned()
+    fn cells(&self) -> [String; 4] {
+        let age = u64::try_from(now_ms() - self.time).unwrap_or(0);
+        [
+            time(self.time),
+            format_duration(Duration::from_millis(age)),
+            or_dash(self.bytes.map(size)),
+            self.names.join(", "),
+        ]
     }
 }
 
@@ -337,7 +360,7 @@ fn report(created: &BackupCreateOutcome, always: bool) {
 
 fn size(bytes: u64) -> String {
     match bytes {
-        0..1_024 => format!("{bytes} bytes"),
+        0..1_024 => plural(bytes, "byte"),
         1_024..1_048_576 => format!("{:.1} KiB", bytes as f64 / 1_024.0),
         1_048_576..1_073_741_824 => format!("{:.1} MiB", bytes as f64 / 1_048_576.0),
         _ => format!("{:.1} GiB", bytes as f64 / 1_073_741_824.0),

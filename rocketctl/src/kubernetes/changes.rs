@@ -33,7 +33,10 @@ pub(super) fn show(
     );
     let Some(old) = get(&["rocketcluster", name, "--ignore-not-found"])? else {
         let pods = desired_pods(&new.cluster).len();
-        say!("there is no {name} yet: it would be created, with {pods} pods");
+        say!(
+            "there is no {name} yet: it would be created, with {}",
+            protocol::wording::plural(pods, "pod")
+        );
         return Ok(());
     };
     let new = manifest::check(file, &text, Some(&old))?.resource;

@@ -87,9 +87,11 @@ pub(super) fn run(kubectl: &Kubectl, name: &str, pod: &str, accept_loss: bool) -
                 let leader = names::broker_pod(name, group, ordinal);
                 let leader = ForwardedPort::open(kubectl, &leader, BROKER_PORT)?;
                 let to = Some(status.self_id.as_str());
-                failover::transfer_leadership(&admin, &leader.address, to, accept_loss)
-                    .await
-                    .map(drop)
+                failover::transfer_leadership(&admin, &leader.address, to, accept_loss, |_| {
+                    pod.clone()
+                })
+                .await
+                .map(drop)
             }
         }
     })

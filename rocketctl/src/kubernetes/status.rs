@@ -127,7 +127,10 @@ fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
     }
     out += &table.text();
     if let omitted @ 1.. = status.omitted_brokers() {
-        out += &format!("and {omitted} brokers that the status does not list\n");
+        out += &format!(
+            "and {} that the status does not list\n",
+            protocol::wording::plural(omitted, "broker")
+        );
     }
     out.extend(status.broker_groups.iter().filter_map(election));
     out += &waits(status, now);

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use admin::ReplicaRoleInfo;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use futures::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
@@ -19,10 +19,11 @@ use super::roles::broker_roles;
 use super::supervisor::{self, LocalClusterSupervisor, prepare};
 use crate::admin::cluster;
 use crate::admin::failover::summary;
+use crate::admin::names::is_called;
 use crate::client::block_on;
 use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
 use crate::console::ConsoleServer;
-use crate::manifest::{self, ClusterManifest};
+use crate::manifest::{self, ClusterManifest, ManifestFiles};
 use crate::output::{Colour, OutputFormat, TextTable, coloured, format_duration};
 use crate::state::{
     ConfiguredBrokerRole, LocalClusterDir, LocalClusterPhase, LocalClusterState,
@@ -38,9 +39,10 @@ const DOWN_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Args, Debug)]
 pub(crate) struct LocalClusterUpArgs {
-    /// File with the RocketCluster YAML
-    #[arg(short = 'f', long = "file", value_name = "FILE")]
-    file: PathBuf,
+    /// YAML file, or - for standard input; may be repeated. Topics, consumer groups and users
+    /// without a RocketCluster are added to the running cluster that they name
+    #[arg(short = 'f', long = "file", value_name = "FILE", required = true)]
+    files: Vec<PathBuf>,
     /// Return when the cluster is ready; `rocketctl down` stops it
     #[arg(short = 'd', long)]
     detach: bool,
@@ -104,17 +106,29 @@ pub(crate) struct LocalPodLogsArgs {
 }
 
 pub(crate) fn up(root: &LocalClustersRootDir, args: &LocalClusterUpArgs) -> Result<()> {
-    let text = manifest::read(&args.file)?;
-    let first = manifest::check(&args.file, &text, None)?;
-    first.check_owners(&args.file)?;
+    let files = ManifestFiles::read(&args.files)?;
+    // The supervisor gets the complete manifest.
+    let text = if args.supervise {
+        files.text
+    } else {
+        files.complete(root)?
+    };
+    let label = files.label.as_path();
+    let first = manifest::check(label, &text, None)?;
+    first.check_owners(label)?;
     let directory = root.cluster(&first.cluster.namespace, &first.cluster.name);
     let old = manifest::last_applied(&directory.manifest())?;
     // The rules about changes also apply to a stopped cluster, because its data still exists.
     let before = old.as_ref().map(|manifest| &manifest.resource);
-    let manifest = manifest::check(&args.file, &text, before)?;
+    let manifest = manifest::check(label, &text, before).map_err(|refusal| {
+        anyhow!(
+            "{refusal:#}\n{0} exists already. Delete it and its messages with `rocketctl down --delete-data {0}`, or give the new cluster another metadata.name",
+            directory.title()
+        )
+    })?;
     if !args.supervise {
         for warning in &manifest.warnings {
-            eprintln!("warning: {}: {warning}", args.file.display());
+            eprintln!("warning: {}: {warning}", label.display());
         }
     }
     std::fs::create_dir_all(&directory.path)
@@ -131,7 +145,7 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &LocalClusterUpArgs) -> Resu
                 "warning: the console still signs in as before: use `rocketctl console`, or `rocketctl down` and `up`"
             );
         }
-        return update(&directory, args, &text, &manifest, old.as_ref());
+        return update(&directory, args, label, &text, &manifest, old.as_ref());
     };
     let groups = &manifest.cluster.broker.desired_groups;
     if let Some(had) = old.map(|old| old.cluster.broker)
@@ -159,13 +173,9 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &LocalClusterUpArgs) -> Resu
         let console = console.take().map(|console| console.address());
         // All mistakes are reported here, before the program continues in the background.
         prepare(root, &directory, &manifest, args.single_address)?;
-        drop(lock);
-        if !manifest::is_stdin(&args.file) {
-            return detach(root, &directory, args, console, &args.file);
-        }
-        // The background process cannot read this standard input.
         directory.replace("cluster.yaml", text.as_bytes())?;
-        return detach(root, &directory, args, console, &directory.manifest());
+        drop(lock);
+        return detach(root, &directory, args, console);
     }
     prepare(root, &directory, &manifest, args.single_address)?;
     directory.replace("cluster.yaml", text.as_bytes())?;
@@ -205,6 +215,7 @@ fn show_console(console: ConsoleServer, name_servers: &[String]) -> Result<()> {
 fn update(
     directory: &LocalClusterDir,
     args: &LocalClusterUpArgs,
+    label: &Path,
     text: &str,
     new: &ClusterManifest,
     old: Option<&ClusterManifest>,
@@ -219,21 +230,19 @@ fn update(
     let addresses = directory
         .addresses()?
         .context("addresses.json is missing")?;
-    supervisor::check(directory, new, &addresses).with_context(|| {
-        format!(
-            "{} is refused, and nothing has changed",
-            args.file.display()
-        )
-    })?;
+    supervisor::check(directory, new, &addresses)
+        .with_context(|| format!("{} is refused, and nothing has changed", label.display()))?;
     let is_same = |old: &ClusterManifest| {
         old.resource == new.resource
             && old.topics_groups_and_users == new.topics_groups_and_users
             && old.secrets == new.secrets
     };
     if old.is_some_and(is_same) && state.phase == LocalClusterPhase::Running {
+        // The objects may be grouped differently now.
+        directory.replace("cluster.yaml", text.as_bytes())?;
         say!(
-            "{title} is running already and {} has no changes (`rocketctl status`)",
-            args.file.display()
+            "{title} is running already, and there are no changes in {} (`rocketctl status`)",
+            label.display()
         );
         return Ok(());
     }
@@ -253,7 +262,6 @@ fn detach(
     directory: &LocalClusterDir,
     args: &LocalClusterUpArgs,
     console: Option<SocketAddr>,
-    manifest: &Path,
 ) -> Result<()> {
     let log = directory.logs().join("supervisor.log");
     let file = File::options()
@@ -269,7 +277,7 @@ fn detach(
         .arg("up")
         .arg("--supervise")
         .arg("-f")
-        .arg(std::path::absolute(manifest)?);
+        .arg(directory.manifest());
     if let Some(address) = console {
         command.arg(format!("--console={address}"));
     }
@@ -654,8 +662,10 @@ impl LocalPodProgressPrinter {
             {
                 line(&coloured("✓", Colour::Green), "stopped");
             }
-            let waits = matches!(pod.phase, LocalPodPhase::Starting | LocalPodPhase::Pending)
-                && !pod.message.is_empty();
+            let waits = matches!(
+                pod.phase,
+                LocalPodPhase::Starting | LocalPodPhase::NotReady | LocalPodPhase::Pending
+            ) && !pod.message.is_empty();
             if waits && self.started.elapsed() > EXPLAIN_WAIT_AFTER && seen.message != pod.message {
                 line(&coloured("…", Colour::Yellow), &pod.message);
                 seen.message.clone_from(&pod.message);
@@ -714,7 +724,7 @@ impl LocalPodProgressPrinter {
             let all = grpc.join(";");
             tell!("  gRPC     Java: ClientConfiguration.newBuilder().setEndpoints(\"{all}\")");
             tell!(
-                "           Go: &rmq.Config{{Endpoint: \"{first}\"}}, Python: ClientConfiguration(\"{first}\", Credentials()), Node: {{endpoints: \"{first}\"}}"
+                "           Go: &rmq.Config{{Endpoint: \"{first}\"}}\n           Python: ClientConfiguration(\"{first}\", Credentials())\n           Node: {{endpoints: \"{first}\"}}"
             );
         }
         tell!("  mqadmin  mqadmin clusterList -n '{list}'");
@@ -758,12 +768,7 @@ pub(crate) fn logs(root: &LocalClustersRootDir, args: &LocalPodLogsArgs) -> Resu
     };
     if let Some(pod) = &args.pod {
         let all: Vec<String> = files.iter().map(|f| name(f)).collect();
-        files.retain(|f| {
-            name(f) == *pod
-                || name(f)
-                    .strip_suffix(pod.as_str())
-                    .is_some_and(|rest| rest.ends_with('-'))
-        });
+        files.retain(|f| is_called(&name(f), pod));
         if files.is_empty() {
             bail!(
                 "{} has no pod {pod}; there are {}",

@@ -257,10 +257,13 @@ async fn monitor(
                         if !ready || failures >= FAILURE_THRESHOLD {
                             ready = false;
                             status_store.update(&pod.name, |p| {
-                                p.phase = LocalPodPhase::Starting;
+                                p.phase = match p.ready_after_ms {
+                                    Some(_) => LocalPodPhase::NotReady,
+                                    None => LocalPodPhase::Starting,
+                                };
                                 p.message = match error {
                                     HttpError::Status { body, .. } => body,
-                                    error => format!("/readyz {error}"),
+                                    error => format!("it {error}"),
                                 };
                             });
                         }

@@ -1,7 +1,9 @@
 //! Reads a RocketCluster from YAML and checks it like an API server, with the CRD's schema and CEL
 //! rules, and then like the operator.
 
+mod apply;
 mod metadata;
+mod patterns;
 mod yaml;
 
 use std::fmt::Display;
@@ -17,6 +19,7 @@ use operator_core::validate::{
 };
 use serde_json::Value;
 
+pub(crate) use self::apply::ManifestFiles;
 pub(crate) use self::metadata::ManifestTopicsGroupsAndUsers;
 use self::yaml::YamlError;
 use crate::state::secrets::{self, KubeSecretsByName};
@@ -24,6 +27,9 @@ use crate::state::secrets::{self, KubeSecretsByName};
 /// The largest file. etcd would not accept a larger object either.
 const MAX_FILE: u64 = 1_500_000;
 const DEFAULT_NAMESPACE: &str = "default";
+const METADATA_KINDS: [&str; 3] = ["RocketTopic", "RocketConsumerGroup", "RocketUser"];
+/// Fields that people look for, and those that do their work.
+const REPLACED_FIELDS: [(&str, &str); 1] = [("spec.access", "spec.listeners")];
 
 /// Why a manifest is refused: one message for each problem, without the name of the file.
 #[derive(Debug)]
@@ -79,7 +85,7 @@ impl ClusterManifest {
 }
 
 /// Whether the path stands for standard input, as in `kubectl apply -f -`.
-pub(crate) fn is_stdin(path: &Path) -> bool {
+fn is_stdin(path: &Path) -> bool {
     path == Path::new("-")
 }
 
@@ -199,7 +205,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
             secrets.insert(name, data);
             continue;
         }
-        if !["RocketTopic", "RocketConsumerGroup", "RocketUser"].contains(&kind.as_str()) {
+        if !METADATA_KINDS.contains(&kind.as_str()) {
             continue;
         }
         strip_nulls(&mut object);
@@ -418,7 +424,12 @@ fn check_shape(schema: &Value, value: &Value, path: &str, problems: &mut Vec<Str
         } else {
             "a"
         };
-        return complain(format!("expected {article} {wanted}, found {value}"));
+        return complain(
+            match schema["pattern"].as_str().and_then(patterns::meaning) {
+                Some(meaning) => format!("expected a string with {meaning}, found {value}"),
+                None => format!("expected {article} {wanted}, found {value}"),
+            },
+        );
     }
     if let Some(allowed) = schema["enum"].as_array().filter(|a| !a.contains(value)) {
         let list: Vec<String> = allowed
@@ -452,7 +463,10 @@ fn check_shape(schema: &Value, value: &Value, path: &str, problems: &mut Vec<Str
         if let Some(pattern) = schema["pattern"].as_str() {
             match regex::Regex::new(pattern) {
                 Ok(regex) if regex.is_match(text) => {}
-                Ok(_) => complain(format!("must match {pattern}, found {value}")),
+                Ok(_) => {
+                    let meaning = patterns::meaning(pattern).unwrap_or(pattern);
+                    complain(format!("expected {meaning}, found {value}"));
+                }
                 Err(error) => complain(format!("the built-in pattern cannot be read: {error}")),
             }
         }
@@ -495,8 +509,10 @@ fn check_shape(schema: &Value, value: &Value, path: &str, problems: &mut Vec<Str
                     name,
                     known.into_iter().flat_map(|k| k.keys().map(String::as_str)),
                 );
-                let hint = near
-                    .map(|n| format!("; did you mean {n}?"))
+                let replaced = REPLACED_FIELDS.iter().find(|(old, _)| *old == inner);
+                let hint = replaced
+                    .map(|(_, new)| format!("; use {new}"))
+                    .or_else(|| near.map(|n| format!("; did you mean {n}?")))
                     .unwrap_or_default();
                 problems.push(prefixed(path, &format!("unknown field {name}{hint}")));
             }
@@ -599,6 +615,32 @@ mod tests {
             "{mode: single-master, broker: {config: {brokerName: x}}}",
         ));
         assert!(owned.contains("spec.broker.config.brokerName"), "{owned}");
+    }
+
+    #[test]
+    fn a_refusal_says_what_to_write() {
+        for (fields, expected) in [
+            (
+                "broker: {storage: {size: 10GB}}",
+                r#"spec.broker.storage.size: expected a size such as 512Mi, 10Gi or 10G, found "10GB""#,
+            ),
+            (
+                "broker: {backup: {to: 's3://a', every: 1h30m}}",
+                r#"spec.broker.backup.every: expected a whole number with the unit s, m, h or d, such as 90s or 7d, found "1h30m""#,
+            ),
+            (
+                "access: {type: NodePort}",
+                "spec: unknown field access; use spec.listeners",
+            ),
+        ] {
+            let found = problem(&cluster(&format!("{{mode: single-master, {fields}}}")));
+            assert!(found.contains(expected), "{found}");
+        }
+        let joined = problem(&(cluster("{mode: single-master}") + "kind: RocketTopic\n"));
+        assert_eq!(
+            joined,
+            "line 5: duplicate key kind: a line with --- must separate two objects"
+        );
     }
 
     #[test]

@@ -34,6 +34,8 @@ pub(crate) enum YamlNodeError {
     MissingValue,
     #[error("{0} cannot be the name of a field")]
     InvalidKey(Value),
+    #[error("duplicate key kind: a line with --- must separate two objects")]
+    JoinedObjects,
     #[error("<< takes a map or a list of maps")]
     InvalidMerge,
     #[error("!!binary is not read here")]
@@ -132,7 +134,7 @@ where
     }
 
     fn map(&mut self, depth: usize) -> Result<Value, YamlError> {
-        let mut fields = Map::new();
+        let (mut fields, mut has_kind) = (Map::new(), false);
         while let Some((event, span)) = self.inner()? {
             let line = span.start.line();
             let merges =
@@ -151,6 +153,10 @@ where
                 Value::Number(_) | Value::Bool(_) => key.to_string(),
                 _ => return Err(YamlNodeError::InvalidKey(key).at(line)),
             };
+            // Otherwise the first object would be dropped without a word.
+            if depth == 0 && key == "kind" && std::mem::replace(&mut has_kind, true) {
+                return Err(YamlNodeError::JoinedObjects.at(line));
+            }
             fields.insert(key, value);
         }
         Ok(Value::Object(fields))

@@ -266,6 +266,8 @@ pub(crate) enum LocalPodPhase {
     /// Running, but not ready yet.
     Starting,
     Ready,
+    /// It was ready, and now fails its probe.
+    NotReady,
     /// Crashed; it will be restarted after a pause.
     BackOff,
     Stopping,
@@ -348,12 +350,20 @@ pub(crate) fn access_to(
     root: &LocalClustersRootDir,
     servers: &str,
 ) -> Result<Option<LocalClusterCredentialPaths>> {
+    let access = running_with(root, servers)?.map(|state| state.access);
+    Ok(access.filter(|access| !access.is_open()))
+}
+
+/// The running cluster that has one of these servers (`host:port` separated by `;`).
+pub(crate) fn running_with(
+    root: &LocalClustersRootDir,
+    servers: &str,
+) -> Result<Option<LocalClusterState>> {
     let is_asked = |address: &String| servers.split(';').any(|one| one.trim() == address);
     let state = root
         .clusters()?
         .into_iter()
         .filter_map(|cluster| cluster.state().filter(|_| cluster.is_running()))
-        .filter(|state| !state.access.is_open())
         .find(|state| {
             state
                 .pods
@@ -362,7 +372,7 @@ pub(crate) fn access_to(
                 .chain(&state.name_servers)
                 .any(is_asked)
         });
-    Ok(state.map(|state| state.access))
+    Ok(state)
 }
 
 /// The running cluster for a command: the one with this name, or the only one.
@@ -404,7 +414,7 @@ pub(crate) fn select(
         _ => {
             let names: Vec<String> = found.iter().map(LocalClusterDir::title).collect();
             bail!(
-                "several local clusters are {what} ({}): say which one",
+                "several local clusters are {what} ({}): select one with --local NAME",
                 names.join(", ")
             )
         }
@@ -428,10 +438,14 @@ pub(crate) fn local_name_servers(
     Ok(running(root, cluster)?.1.name_servers.join(";"))
 }
 
-/// The broker for a command without an address: the first one of the running local cluster.
-pub(crate) fn local_broker(root: &LocalClustersRootDir, cluster: Option<&str>) -> Result<String> {
-    let state = running(root, cluster)?.1;
-    let broker = state.pods.into_iter().find(|p| p.program == "mqbroker");
+/// The address of the broker of the running local cluster that has this pod, or of its first one.
+pub(crate) fn local_broker(
+    root: &LocalClustersRootDir,
+    cluster: Option<&str>,
+    pod: Option<&str>,
+) -> Result<String> {
+    let mut pods = running(root, cluster)?.1.pods.into_iter();
+    let broker = pods.find(|p| p.program == "mqbroker" && pod.is_none_or(|pod| p.name == pod));
     Ok(broker.context("the local cluster has no broker")?.address)
 }
 
@@ -468,7 +482,7 @@ mod tests {
         assert_eq!(select(all(), Some("shop/b"), "running").unwrap(), b);
         assert_eq!(
             select(all(), None, "running").unwrap_err().to_string(),
-            "several local clusters are running (a, shop/b): say which one"
+            "several local clusters are running (a, shop/b): select one with --local NAME"
         );
         assert!(
             select(vec![], None, "running")

@@ -205,6 +205,8 @@ fn dead_letters_are_listed_and_resent() {
         c.json("dead-letter list billing")[1]["id"] == first["msgId"]
     });
     let id = first["msgId"].as_str().unwrap();
+    let found = c.json("consumer describe billing");
+    assert_eq!(found["deadLetters"]["count"], 2, "{found}");
     c.0.fails(
         1,
         &words(&format!("dead-letter resend billing {id} unknown")),

@@ -74,7 +74,7 @@ fn promote_pod(f: &LocalClusterFixture, spec: &Value, pod: &str) -> Output {
 }
 
 /// Repeats a command until it succeeds: on a slow machine a member may be behind for a moment.
-fn succeeds(mut run: impl FnMut() -> Output) -> String {
+pub(super) fn succeeds(mut run: impl FnMut() -> Output) -> String {
     let mut shown = String::new();
     eventually_blocking("a command to succeed", || {
         let output = run();
@@ -106,10 +106,16 @@ fn a_group_with_failover_users_and_tls_changes_its_master_on_request() {
     let assert_has = |shown: &str, part: &str| assert!(shown.contains(part), "{part}: {shown}");
 
     succeeds(|| f.run(&["promote", "broker-0", "--to", &first]));
+    succeeds(|| f.run(&["promote", "broker-0", "--to", "demo-broker-0-1"]));
+    succeeds(|| f.run(&["promote", "demo-broker-0-0"]));
+    eventually_blocking("the name in the controller's log", || {
+        f.ok(&["logs"])
+            .contains("controller: demo-broker-0-1 is the master of broker-0")
+    });
     let shown = succeeds(|| f.run(&["promote", "broker-0", "--to", "2"]));
     assert_has(
         &shown,
-        &format!("member 2 ({second}) is the master of broker-0"),
+        &format!("demo-broker-0-1 ({second}) is the master of broker-0"),
     );
     for command in [
         &["status"][..],
@@ -123,10 +129,13 @@ fn a_group_with_failover_users_and_tls_changes_its_master_on_request() {
     let shown = f.ok(&["broker", "status", "-b", &second, "-o", "json"]);
     assert_has(&shown, r#""failoverMaster": "2""#);
     let refusal = f.fails(1, &["promote", "broker-0", "--to", "n7"]);
-    assert_has(&refusal, &format!("there is 1 ({first}), 2 ({second})"));
+    assert_has(
+        &refusal,
+        &format!("it has demo-broker-0-0 ({first}) and demo-broker-0-1 ({second})"),
+    );
 
     let shown = succeeds(|| promote_pod(&f, &spec, "broker-0-0"));
-    assert_has(&shown, &format!("member 1 ({first}) is the master"));
+    assert_has(&shown, &format!("demo-broker-0-0 ({first}) is the master"));
 
     let shown = mqadmin(&format!(
         "electMaster -a {name_server} -c demo -bn broker-0 -b 2"
@@ -177,7 +186,10 @@ fn a_dledger_group_transfers_its_leadership_on_request() {
     succeeds(|| f.run(&["promote", "broker-0", "--to", "n1"]));
     leads("demo-broker-0-1");
     let shown = succeeds(|| promote_pod(&f, &spec, "broker-0-2"));
-    assert!(shown.starts_with("n2 is the leader of broker-0"), "{shown}");
+    assert!(
+        shown.starts_with("demo-broker-0-2 is the leader of broker-0"),
+        "{shown}"
+    );
     leads("demo-broker-0-2");
     assert!(succeeds(|| f.run(&["promote", "broker-0"])).contains("is the leader"));
 }

@@ -8,12 +8,12 @@ use proc_macro2::{Delimiter, Group, Spacing, TokenStream, TokenTree};
 const ITEM_KEYWORDS: &[&str] = &["const", "enum", "fn", "static", "struct", "trait", "type"];
 
 /// A module that is compiled outside of tests.
-pub(super) struct Module {
+pub(crate) struct Module {
     /// `["a", "b"]` for `crate::a::b`.
-    pub(super) path: Vec<String>,
+    pub(crate) path: Vec<String>,
     pub(super) file: PathBuf,
     /// Its code, without child modules and without anything under `#[cfg(test)]`.
-    pub(super) tokens: Vec<TokenTree>,
+    pub(crate) tokens: Vec<TokenTree>,
 }
 
 impl Module {
@@ -24,7 +24,7 @@ impl Module {
 }
 
 /// Reads the crate whose root is the file `root`, such as `src/lib.rs`.
-pub(super) fn read_crate(root: &Path) -> Vec<Module> {
+pub(crate) fn read_crate(root: &Path) -> Vec<Module> {
     let mut reader = CrateReader {
         src: root.parent().unwrap(),
         modules: Vec::new(),

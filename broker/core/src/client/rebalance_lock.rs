@@ -106,7 +106,14 @@ impl RebalanceLockManager {
                 }
                 Some(lock) if lock.is_expired(now) => {
                     let Some(new) = new_lock() else { continue };
-                    tracing::info!(group, queue = ?queue, from = lock.client_id, to = client_id, "an expired queue lock goes to another client");
+                    tracing::info!(
+                        group,
+                        topic = queue.topic,
+                        queue_id = queue.queue_id,
+                        from = lock.client_id,
+                        to = client_id,
+                        "an expired queue lock goes to another client"
+                    );
                     *lock = new;
                     self.note_grant(group, queue);
                 }

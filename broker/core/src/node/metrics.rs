@@ -1,9 +1,13 @@
 //! Counters that only `/metrics` shows.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use protocol::response_code;
 use remoting::metrics::RequestsByCodeCounter;
+use runtime::sync::Mutex;
+use tokio::time::Instant;
 
 /// Upper bounds of the latency histogram in microseconds; one more bucket has all higher values.
 /// They include the bounds of upstream's classes (request 28, `putMessageDistributeTime`).
@@ -75,15 +79,83 @@ impl LatencyHistogram {
     }
 }
 
+/// The response codes with which a broker fails a valid send. All others count as `OTHER`.
+const BROKER_FAILURES: [i32; 6] = [
+    response_code::FLUSH_DISK_TIMEOUT,
+    response_code::FLUSH_SLAVE_TIMEOUT,
+    response_code::SERVICE_NOT_AVAILABLE,
+    response_code::SLAVE_NOT_AVAILABLE,
+    response_code::SYSTEM_BUSY,
+    response_code::SYSTEM_ERROR,
+];
+
+/// Counts the sends whose status was not `SEND_OK`.
+#[derive(Debug, Default)]
+pub struct FailedSendCounter(Mutex<[FailedSendCount; BROKER_FAILURES.len() + 1]>);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct FailedSendCount {
+    total: u64,
+    last_at: Option<Instant>,
+}
+
+impl FailedSendCounter {
+    /// Counts a send with this response code.
+    #[cold]
+    pub fn record(&self, code: i32) {
+        let index = BROKER_FAILURES.iter().position(|known| *known == code);
+        let count = &mut self.0.lock()[index.unwrap_or(BROKER_FAILURES.len())];
+        count.total += 1;
+        count.last_at = Some(Instant::now());
+    }
+
+    /// The count of each status since the start. Those with 0 are included, because Prometheus
+    /// would not see their first send as an increase otherwise.
+    pub fn by_status(&self) -> impl Iterator<Item = (&'static str, u64)> + use<> {
+        let statuses = BROKER_FAILURES.map(response_code::name).into_iter();
+        let totals = self.0.lock().map(|count| count.total);
+        statuses.chain(["OTHER"]).zip(totals)
+    }
+
+    /// The same for the statuses that have occurred within `window`, without `OTHER`.
+    pub fn recent(&self, window: Duration) -> BTreeMap<String, u64> {
+        let counts = *self.0.lock();
+        (BROKER_FAILURES.into_iter().zip(counts))
+            .filter(|(_, count)| count.last_at.is_some_and(|at| at.elapsed() <= window))
+            .map(|(code, count)| (response_code::name(code).to_owned(), count.total))
+            .collect()
+    }
+}
+
 /// Counters that only `/metrics` shows.
 #[derive(Debug, Default)]
 pub struct BrokerMetrics {
     /// Time from reading a send to its response.
     pub put_latency: LatencyHistogram,
+    /// Sends that were refused, or stored with another status than `SEND_OK`.
+    pub failed_sends: FailedSendCounter,
     /// Transactions that were committed.
     pub committed_transactions: AtomicU64,
     /// Transactions that were rolled back.
     pub rolled_back_transactions: AtomicU64,
     /// Requests besides those that move messages: a count by code would slow these down.
     pub requests: RequestsByCodeCounter,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_send_is_recent_for_a_while_and_counted_for_ever() {
+        let (counter, window) = (FailedSendCounter::default(), Duration::from_secs(30));
+        counter.record(response_code::SLAVE_NOT_AVAILABLE);
+        counter.record(response_code::MESSAGE_ILLEGAL);
+        let recent = Vec::from_iter(counter.recent(window));
+        assert_eq!(recent, [("SLAVE_NOT_AVAILABLE".to_owned(), 1)]);
+        tokio::time::advance(2 * window).await;
+        assert!(counter.recent(window).is_empty());
+        let counted = Vec::from_iter(counter.by_status().filter(|(_, count)| *count > 0));
+        assert_eq!(counted, [("SLAVE_NOT_AVAILABLE", 1), ("OTHER", 1)]);
+    }
 }

@@ -442,6 +442,24 @@ pub fn name_of(id: u64) -> String {
     format!("n{}", id.saturating_sub(1))
 }
 
+/// The name of the pod in which this process runs, on Kubernetes or in a local cluster.
+pub fn own_pod() -> Option<String> {
+    std::env::var("POD_NAME").ok()
+}
+
+/// How the log of the member `own_id` calls the member `id` of its dledger group: by its pod, as
+/// `rocketctl status` does, or else `nK`.
+pub fn display_name(own_id: u64, id: u64) -> String {
+    let pod = own_pod().and_then(|own| sibling_pod(&own, own_id, id));
+    pod.unwrap_or_else(|| name_of(id))
+}
+
+/// The pod of the member `id`, if the ids follow the ordinals of a StatefulSet.
+fn sibling_pod(own_pod: &str, own_id: u64, id: u64) -> Option<String> {
+    let stateful_set = own_pod.strip_suffix(&format!("-{}", own_id.checked_sub(1)?))?;
+    Some(format!("{stateful_set}-{}", id.checked_sub(1)?))
+}
+
 /// The id of `nK`.
 pub fn id_of(name: &str) -> Option<u64> {
     let number: u32 = name.strip_prefix('n')?.parse().ok()?;
@@ -732,6 +750,14 @@ mod tests {
     use config::broker::*;
 
     use super::*;
+
+    #[test]
+    fn members_are_named_after_pods_only_if_their_ids_follow_the_ordinals() {
+        let third = sibling_pod("demo-broker-0-1", 2, 3);
+        assert_eq!(third.as_deref(), Some("demo-broker-0-2"));
+        assert_eq!(sibling_pod("demo-broker-0-11", 2, 3), None);
+        assert_eq!(sibling_pod("mq-7d9f-x2x", 1, 3), None);
+    }
 
     fn read(text: &str) -> (BrokerConfig, Vec<String>) {
         let mut config = BrokerConfig::default();

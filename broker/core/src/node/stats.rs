@@ -213,7 +213,6 @@ pub struct BrokerStatsManager {
 pub struct BrokerMessageTotals {
     put_times: AtomicU64,
     put_size: AtomicU64,
-    put_failed: AtomicU64,
     get_found: AtomicU64,
     get_miss: AtomicU64,
     get_transferred: AtomicU64,
@@ -302,11 +301,6 @@ impl BrokerStatsManager {
         self.broker_put.add(messages, 1);
         self.totals.put_times.fetch_add(messages, Relaxed);
         self.totals.put_size.fetch_add(bytes, Relaxed);
-    }
-
-    /// Counts a send that was refused or failed.
-    pub fn put_failed(&self) {
-        self.totals.put_failed.fetch_add(1, Relaxed);
     }
 
     /// Counts the messages in a response to a pull.
@@ -538,10 +532,6 @@ impl BrokerStatsManager {
     /// Bytes stored since the start.
     pub fn put_size_total(&self) -> u64 {
         self.totals.put_size.load(Relaxed)
-    }
-
-    pub fn put_failed_total(&self) -> u64 {
-        self.totals.put_failed.load(Relaxed)
     }
 
     /// Messages sent to consumers since the start.

@@ -67,6 +67,8 @@ pub struct QuotaCounters {
     pub total_delay_us: AtomicU64,
     /// Requests that were refused.
     pub refused_count: AtomicU64,
+    /// When a request last exceeded the rate; 0 if none has.
+    last_limited_at_ns: AtomicU64,
 }
 
 type QuotaCountersByKind = [QuotaCounters; QuotaKind::ALL.len()];
@@ -119,6 +121,20 @@ impl QuotaLimiter {
     /// The counters of a limit.
     pub fn counters(&self, kind: QuotaKind) -> &QuotaCounters {
         &self.counters[kind as usize]
+    }
+
+    /// Whether a request has exceeded this rate after `since`. For connections and polls: whether
+    /// all places are taken, and a request has been refused.
+    pub fn is_exhausted(&self, kind: QuotaKind, since: Duration) -> bool {
+        let counters = self.counters(kind);
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        match (kind, self.quota.get(kind)) {
+            (_, None) => false,
+            (QuotaKind::Connections | QuotaKind::WaitingPolls, Some(limit)) => {
+                load(&counters.usage) >= limit.get() && load(&counters.refused_count) > 0
+            }
+            _ => load(&counters.last_limited_at_ns) > nanoseconds(since),
+        }
     }
 
     #[inline]
@@ -362,6 +378,7 @@ impl<'a> UserAndTopicQuotaLimiters<'a> {
             return Ok(Duration::ZERO);
         };
         let delay = Duration::from_nanos(delay_ns);
+        (limiter.counters(kind).last_limited_at_ns).store(now_ns, Ordering::Relaxed);
         if delay > max_delay {
             return Err(limiter.refuse(kind));
         }

@@ -1,7 +1,7 @@
 //! The slaves of a master: how much of the log each has, and up to which position enough of them
 //! have it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -108,6 +108,8 @@ impl SlaveReplica {
 
 /// Limit of slaves whose addresses are noted. A group has only a few.
 const MAX_CALLERS: usize = 64;
+/// How long a slave that has disconnected is expected back, unless `totalReplicas` says so.
+const SLAVE_MEMORY: Duration = Duration::from_secs(3600);
 /// Means that too few slaves are in sync.
 const NONE: i64 = -1;
 
@@ -115,6 +117,8 @@ const NONE: i64 = -1;
 pub struct SlaveReplicaSet {
     clock: Arc<dyn Clock>,
     slaves: Mutex<Vec<Arc<SlaveReplica>>>,
+    /// How many hosts were connected before a slave left, and when that was on the monotonic clock.
+    host_count_before_loss: Mutex<(usize, Duration)>,
     /// The highest position that enough slaves have ever reported.
     max_replicated_offset: AtomicU64,
     /// End of the lease of an asynchronous elected master, in ms on the monotonic clock; else 0.
@@ -133,6 +137,7 @@ impl SlaveReplicaSet {
         Self {
             clock,
             slaves: Mutex::default(),
+            host_count_before_loss: Mutex::default(),
             max_replicated_offset: AtomicU64::new(0),
             master_lease_until_ms: AtomicU64::new(0),
             has_enough_in_sync: AtomicBool::new(true),
@@ -181,7 +186,21 @@ impl SlaveReplicaSet {
 
     /// Removes a slave whose connection has closed.
     pub fn remove(&self, replica: &Arc<SlaveReplica>) {
+        let loss = (self.recent_slave_count(), self.clock.monotonic());
+        *self.host_count_before_loss.lock() = loss;
         self.slaves.lock().retain(|one| !Arc::ptr_eq(one, replica));
+    }
+
+    /// The number of slaves, with those that have disconnected within an hour. It counts
+    /// hosts, because a slave may connect again before its old connection is closed.
+    pub fn recent_slave_count(&self) -> usize {
+        let hosts = BTreeSet::from_iter(self.slaves().iter().map(|slave| slave.peer.ip())).len();
+        let (before, lost_at) = *self.host_count_before_loss.lock();
+        if self.clock.monotonic() < lost_at + SLAVE_MEMORY {
+            hosts.max(before)
+        } else {
+            hosts
+        }
     }
 
     /// All connected slaves.
@@ -298,6 +317,7 @@ mod tests {
         assert!(replicas.available(600, 100));
         assert!(!replicas.available(601, 100));
         replicas.remove(&one);
+        assert_eq!(replicas.recent_slave_count(), 1);
         assert!(!replicas.evaluate(600, &rule));
         assert_eq!(replicas.replicated_position(), 500);
         assert!(!replicas.available(500, 100));

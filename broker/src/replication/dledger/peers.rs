@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use broker_core::node::settings::name_of;
+use broker_core::node::settings::display_name;
 use broker_raft::entry::MAX_MEMBERS;
 use runtime::sync::Mutex;
 
@@ -48,7 +48,7 @@ impl RaftPeerIdentities {
             tracing::warn!(
                 "{} has flushDiskType={} and this member {}: an acknowledged message may not be on any disk yet, as under \
                  ASYNC_FLUSH",
-                name_of(caller.id),
+                display_name(self.own.id, caller.id),
                 flush_mode(caller),
                 flush_mode(&self.own),
             );

@@ -19,7 +19,7 @@ use broker_core::BrokerState;
 use broker_core::leadership::{Leadership, RoleAfterStepDown};
 use broker_core::node::role;
 use broker_core::node::role::MasterAddress;
-use broker_core::node::settings::{DLedgerConfig, name_of};
+use broker_core::node::settings::{DLedgerConfig, display_name, name_of};
 use broker_raft::entry::{
     HardState, Membership, RaftEntryLog as _, RaftMemberDataLossState, RaftMembershipChange,
 };
@@ -751,7 +751,17 @@ impl RaftDriver {
                 }
                 _ => self.follow(role.role, role.term, role.leader)?,
             }
-            tracing::info!(role = ?role.role, term = role.term, leader = ?role.leader, "the group");
+            let (own, term) = (display_name(self.id, self.id), role.term);
+            match (role.role, role.leader) {
+                (RaftRole::Leading, _) => tracing::info!("{own} leads the group in term {term}"),
+                (RaftRole::Elected, _) => tracing::info!("{own} is elected in term {term}"),
+                (RaftRole::Removed, _) => tracing::info!("{own} is not a member of the group"),
+                (_, Some(leader)) => {
+                    let leader = display_name(self.id, leader);
+                    tracing::info!("{own} follows {leader} in term {term}");
+                }
+                (_, None) => tracing::info!("{own} waits for an election in term {term}"),
+            }
         }
         if out.was_log_reset
             && let Some(broker) = self.broker.upgrade()
@@ -779,7 +789,7 @@ impl RaftDriver {
             let sent = sent.unwrap_or_else(|error| {
                 // Retention has deleted the entries meanwhile, or a read failed. The follower will
                 // learn where the log begins now.
-                tracing::warn!(%error, member = name_of(message.to), "entries were not sent");
+                tracing::warn!(%error, member = display_name(self.id, message.to), "entries were not sent");
                 false
             });
             if !sent && !message.entries.is_empty() {
@@ -960,7 +970,11 @@ impl RaftDriver {
             let id = learner.id;
             match self.member.propose(RaftMembershipChange::Promote { id })? {
                 Ok(index) => {
-                    tracing::info!(member = name_of(id), index, "a learner became a voter")
+                    tracing::info!(
+                        member = display_name(self.id, id),
+                        index,
+                        "a learner became a voter"
+                    )
                 }
                 Err(why) => {
                     tracing::trace!(member = name_of(id), %why, "the learner is not a voter yet")

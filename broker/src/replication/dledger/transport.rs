@@ -17,6 +17,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::node::settings::display_name;
 use broker_raft::message::{MAX_ENCODED, MAX_FRAMES, RaftPeerMessage};
 use remoting::listen::canonical;
 use remoting::tls::MaybeTlsStream;
@@ -225,7 +226,7 @@ impl RaftPeerTransport {
             let outboxes = RaftChannelKind::ALL.map(|channel| {
                 let outbox = Arc::new(RaftPeerOutbox::new(channel));
                 let calling = connect_loop(
-                    id,
+                    (id, display_name(self.identity.id, id)),
                     address.clone(),
                     handshake::encode(&self.identity, channel),
                     (self.resolver.clone(), Arc::clone(&self.tls)),
@@ -291,7 +292,7 @@ impl RaftPeerTransport {
 
 /// Connects to a member again and again, and sends it the messages of its outbox.
 async fn connect_loop(
-    id: u64,
+    (id, member): (u64, String),
     address: String,
     greeting: Vec<u8>,
     (resolver, tls): (HostResolver, Arc<TlsContext>),
@@ -310,17 +311,12 @@ async fn connect_loop(
             && log_throttle.record_failure(Instant::now(), &error.to_string())
         {
             tracing::warn!(
-                "no connection to {} of this group at {address}: {error}. Without a majority the group takes no messages; check dLegerPeers, and that the member runs",
-                broker_core::node::settings::name_of(id)
+                "no connection to {member} of this group at {address}: {error}. Without a majority the group takes no messages; check dLegerPeers, and that the member runs"
             );
         }
         if let Ok(mut stream) = connected {
             if let Some(after) = log_throttle.record_success(Instant::now()) {
-                tracing::info!(
-                    member = broker_core::node::settings::name_of(id),
-                    ?after,
-                    "connected again"
-                );
+                tracing::info!("connected to {member} again after {} s", after.as_secs());
             }
             enable_keepalive(stream.socket());
             // Messages that waited for a connection are outdated.
@@ -566,7 +562,7 @@ impl RaftConnectionAcceptor {
             let peer = peer.map(|p| p.to_string());
             tracing::warn!(
                 peer,
-                kept_back,
+                suppressed = kept_back,
                 "closed a connection to the port of the dledger group: {why}"
             );
         }

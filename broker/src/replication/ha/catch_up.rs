@@ -413,9 +413,13 @@ pub(super) async fn prepare_recovery(
         if compared != CommitLogComparison::Same {
             // The master's log is the valid one. The slave will cut off its own from where they
             // differ.
+            let equal_until = match compared {
+                CommitLogComparison::Until(position) => Some(position),
+                _ => None,
+            };
             tracing::warn!(
                 address,
-                ?compared,
+                equal_until,
                 "the log of a slave differs from its master's log"
             );
             return Ok(false);

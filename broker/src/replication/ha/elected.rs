@@ -205,7 +205,7 @@ impl ControllerAssignedRoleRunner<'_> {
         tracing::info!(
             epoch,
             reason = %state.election.reason,
-            in_sync = ?state.in_sync,
+            in_sync = state.in_sync_names(),
             end = broker.store.written_offset(),
             "serving as master"
         );
@@ -218,11 +218,11 @@ impl ControllerAssignedRoleRunner<'_> {
     /// again.
     async fn hand_over(&mut self, epoch: u64) -> Option<()> {
         let (broker, failover) = (&self.ha_context.broker, self.failover);
-        tracing::info!(
-            epoch,
-            successor = failover.member().successor(),
-            "handing over"
-        );
+        let successor = {
+            let member = failover.member();
+            (member.state().zip(member.successor())).map(|(state, id)| state.member_name(id))
+        };
+        tracing::info!(epoch, successor, "handing the role of master over");
         Leadership::of(broker).begin_handover(self.broker_id());
         let drained = async {
             let state_log = Arc::clone(&broker.state_log);

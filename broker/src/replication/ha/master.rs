@@ -54,7 +54,7 @@ enum HaSlaveDisconnectReason {
     Replaced,
     #[error("this master is elected, so its slaves need enableControllerMode=true")]
     ControllerModeRequired,
-    #[error("a slave asked for the log, but this broker's role is {0:?}")]
+    #[error("a slave asked for the log, but this broker's role is {}", .0.as_str())]
     WrongRole(ReplicaRole),
     #[error("the slave asks for position {position}, but this log has {oldest} to {written}")]
     StartOutOfRange {

@@ -265,7 +265,10 @@ impl SlaveSynchronizer {
             {
                 Ok(()) => {
                     if let Some(after) = log_throttle.record_success(Instant::now()) {
-                        tracing::info!(master, ?after, "the master answers again");
+                        tracing::info!(
+                            "the master {master} answers again after {} s",
+                            after.as_secs()
+                        );
                     }
                     failed = 0;
                     round = round.wrapping_add(1);
@@ -343,7 +346,10 @@ impl SlaveSynchronizer {
         let (known, absent): (Vec<_>, Vec<_>) =
             unknown.into_iter().partition(|t| table.get(t).is_some());
         if !known.is_empty() {
-            tracing::info!(topics = ?known, "found new topics in the log and copied them from the master");
+            tracing::info!(
+                topics = protocol::wording::and_list(&known),
+                "found new topics in the log and copied them from the master"
+            );
         }
         self.topics_unknown_to_master.extend(absent);
         Ok(())

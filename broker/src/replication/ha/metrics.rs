@@ -35,10 +35,17 @@ fn write_replicas(page: &mut MetricsPage, broker: &BrokerState) {
     );
     let lag = |acked: u64| written.saturating_sub(acked);
     let of_each = |figure: &dyn Fn(&SlaveReplica) -> u64| -> Vec<(MetricLabels, u64)> {
-        let row = |replica: &Arc<SlaveReplica>| {
-            (vec![("slave", replica.peer.to_string())], figure(replica))
+        let row = |(index, replica): (usize, &Arc<SlaveReplica>)| {
+            // The port changes with each connection, and would begin a new series.
+            let host = replica.peer.ip();
+            let earlier = replicas[..index].iter().filter(|r| r.peer.ip() == host);
+            let label = match earlier.count() {
+                0 => host.to_string(),
+                count => format!("{host} ({})", count + 1),
+            };
+            (vec![("slave", label)], figure(replica))
         };
-        replicas.iter().map(row).collect()
+        replicas.iter().enumerate().map(row).collect()
     };
     page.gauges(
         "rocketmq_ha_slave_lag_bytes",

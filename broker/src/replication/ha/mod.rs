@@ -191,7 +191,7 @@ pub fn ready(broker: &BrokerState) -> Result<(), ReplicaNotReadyReason> {
 }
 
 /// Whether a slave is in the in-sync set or, with fixed roles, close enough to its master.
-fn is_in_sync(broker: &BrokerState, replica: &replicas::SlaveReplica) -> bool {
+pub(crate) fn is_in_sync(broker: &BrokerState, replica: &replicas::SlaveReplica) -> bool {
     if let (Some(election), Some(id)) = (broker.controller_mode_state.get(), replica.replica_id) {
         return (election.replica().state()).is_some_and(|state| state.in_sync.contains(&id));
     }

@@ -74,12 +74,15 @@ impl MasterEndpoints {
     }
 }
 
+/// The brokers of a group start one after the other, so failures are not logged for this long.
+const START_GRACE: Duration = Duration::from_secs(10);
+
 /// Follows the master for as long as this broker is a slave.
 pub(super) async fn run(node: &HaContext) {
     let broker = &node.broker;
     let mut role = broker.node.role.subscribe();
     let mut retry = FIRST_RETRY;
-    let mut log_throttle = LogThrottle::default();
+    let (mut log_throttle, started) = (LogThrottle::default(), Instant::now());
     loop {
         let target = MasterEndpoints::of(node, &role.borrow_and_update());
         let Some(target) = target else {
@@ -120,7 +123,7 @@ pub(super) async fn run(node: &HaContext) {
             .err()
             .unwrap_or(ReplicationError::ClosedByMaster)
             .to_string();
-        if log_throttle.record_failure(Instant::now(), &reason) {
+        if started.elapsed() > START_GRACE && log_throttle.record_failure(Instant::now(), &reason) {
             tracing::warn!(
                 master = target.ha_address.as_deref().or(target.address.as_deref()),
                 reason,
@@ -488,9 +491,9 @@ pub(super) async fn align(
         // arrived completely.
         CommitLogComparison::Nothing => {
             tracing::warn!(
-                own = ?(min, end),
-                master = ?(info.min_phy_offset, info.written_offset),
-                "nothing in common with the master's log: copying all of it"
+                "this log ({min} to {end}) has nothing in common with the master's ({} to {}): copying all of it",
+                info.min_phy_offset,
+                info.written_offset
             );
             cut_log(node, min).await?;
             return begin_at(store, info.min_phy_offset).await;

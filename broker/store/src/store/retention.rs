@@ -224,11 +224,14 @@ impl MessageStore {
             if !self.log.remove_first()? {
                 break;
             }
+            let reason = match reason {
+                SegmentDeletionReason::Expired => "it has expired",
+                SegmentDeletionReason::Forced => "the disk is nearly full",
+            };
             tracing::info!(
                 segment = first,
-                ?reason,
                 percent,
-                "a commit log file was deleted"
+                "a commit log file was deleted, because {reason}"
             );
             deleted += 1;
         }

@@ -19,6 +19,30 @@ groups:
       summary: "{{ $value }} broker groups of {{ $labels.cluster }} have no master"
       description: "Nobody can send messages to them. Consumers may still read from slaves."
       runbook: docs/monitoring.md#rocketmqnomaster
+  - alert: RocketMQBrokerGroupMissing
+    expr: max by (namespace, cluster, broker_name) (rocketmq_namesrv_group_missing) > 0
+    for: 2m
+    labels: {severity: critical}
+    annotations:
+      summary: "No broker of {{ $labels.cluster }}/{{ $labels.broker_name }} is registered"
+      description: "Its messages cannot be consumed, and topics that only it has take no sends."
+      runbook: docs/monitoring.md#rocketmqbrokergroupmissing
+  - alert: RocketMQTooFewReplicas
+    expr: rocketmq_broker_in_sync_replicas < rocketmq_broker_required_replicas
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: "{{ $labels.cluster }}/{{ $labels.node_id }} has too few replicas in sync"
+      description: "Sends to this group are not acknowledged."
+      runbook: docs/monitoring.md#rocketmqtoofewreplicas
+  - alert: RocketMQSendsFail
+    expr: sum by (namespace, cluster, node_id, status) (increase(rocketmq_broker_put_failed_total{status!="OTHER"}[2m])) > 0
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.cluster }}/{{ $labels.node_id }} answers sends with {{ $labels.status }}"
+      description: "Producers retry these messages, or report errors."
+      runbook: docs/monitoring.md#rocketmqsendsfail
   - alert: RocketMQCannotElectMaster
     expr: max by (namespace, cluster, broker_name) (rocketmq_controller_group_without_master) > 0
     for: 1m
@@ -60,12 +84,12 @@ groups:
       description: "Only {{ $value }} name servers know it. Clients that ask another one do not find this broker."
       runbook: docs/monitoring.md#rocketmqnotregistered
   - alert: RocketMQReplicaNotInSync
-    expr: rocketmq_ha_connected == 0 or rocketmq_ha_slave_in_sync == 0 or rocketmq_dledger_member_active == 0
+    expr: rocketmq_broker_in_sync_replicas < rocketmq_broker_expected_replicas or rocketmq_ha_connected == 0
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: "The group {{ $labels.cluster }}/{{ $labels.node_id }} has fewer copies than it should"
-      description: "{{ or $labels.slave $labels.member $labels.instance }} does not follow its master. If the master is lost now, messages may be lost or sends refused."
+      description: "A replica does not follow its master. If the master is lost now, messages may be lost or sends refused."
       runbook: docs/monitoring.md#rocketmqreplicanotinsync
   - alert: RocketMQReplicaBehind
     expr: rocketmq_ha_slave_lag_bytes > 268435456 or rocketmq_dledger_member_lag_bytes > 268435456
@@ -128,6 +152,14 @@ groups:
       summary: "{{ or $labels.pod $labels.instance }} is not backed up"
       description: "A restore would lack all messages since the last backup."
       runbook: docs/monitoring.md#rocketmqbackupsfail
+  - alert: RocketMQBackupAttemptsFail
+    expr: rocketmq_backup_last_attempt_failed == 1
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "The backups of {{ or $labels.pod $labels.instance }} fail"
+      description: "Every attempt has failed for ten minutes."
+      runbook: docs/monitoring.md#rocketmqbackupattemptsfail
   - alert: RocketMQRestoreDrillFails
     expr: |
       rocketmq_backup_drill_failed == 1

@@ -248,7 +248,7 @@ fn a_lost_table_is_rebuilt_when_all_members_have_reported() {
     world.cut.insert((master, CONTROLLER));
     world.start_controller();
     world.run(10 * SECOND);
-    assert!(world.problem().unwrap().contains("1 have not reported"));
+    assert!(world.problem().unwrap().contains("report of 1 member:"));
     assert!(takes_sends(&mut world));
     assert_ne!(world.settle(), slave);
     assert_eq!(world.state().log_id, before.log_id);

@@ -275,7 +275,10 @@ impl BrokerGroupResizer<'_> {
             } else {
                 staged.step = step(
                     PlannedMembershipChange::Remove { id: id.clone() },
-                    format!("{wanted} members are asked for"),
+                    format!(
+                        "the spec asks for {}",
+                        protocol::wording::plural(wanted, "member")
+                    ),
                 );
             }
             return live;

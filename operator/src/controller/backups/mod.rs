@@ -62,7 +62,7 @@ pub async fn run(
             .for_each(|result| {
                 use kube::runtime::controller::Error;
                 if let Err(error @ (Error::QueueError(_) | Error::RunnerError(_))) = result {
-                    tracing::warn!(%error, "watch");
+                    tracing::warn!(%error, "a watch failed, and is started again");
                 }
                 future::ready(())
             })

@@ -124,12 +124,15 @@ impl SecretReconciler<'_> {
             tls: Some(pem_bundle(trial.map_err(failed)?)),
         };
         if let Some(pod) = self.unreachable_pod(&trial, observed).await? {
+            let step = match step {
+                CaRenewalStep::TrustNew => "trust the new CA",
+                CaRenewalStep::SignWithNew => "sign with the new CA",
+                CaRenewalStep::DropOld => "drop the old CA",
+            };
             tracing::info!(
                 namespace,
                 cluster,
-                pod,
-                ?step,
-                "the renewal of the CA waits"
+                "the renewal of the CA waits for {pod} before it can {step}"
             );
             return Ok(());
         }

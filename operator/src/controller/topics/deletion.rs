@@ -117,7 +117,11 @@ pub(super) async fn delete(
         "deleted the {} {name}, because no object has it any more",
         kind.noun()
     );
-    tracing::info!(namespace = cluster.namespace(), note, "deleted");
+    tracing::info!(
+        namespace = cluster.namespace(),
+        note,
+        "deleted from the brokers"
+    );
     let about = reference(cluster);
     shared
         .context

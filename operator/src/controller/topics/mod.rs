@@ -170,12 +170,12 @@ async fn controller(
                         let namespace = cluster.namespace.clone().unwrap_or_default();
                         let reported = report_missing_cluster(&shared, &namespace, &cluster.name).await;
                         if let Err(error) = reported {
-                            tracing::warn!(namespace, cluster = cluster.name, %error, "status of topics not written");
+                            tracing::warn!(namespace, cluster = cluster.name, %error, "cannot write the status of topics");
                         }
                     }
                     // The error policy has already logged errors of reconciles.
                     Err(Error::ReconcilerFailed(..)) | Ok(_) => {}
-                    Err(error) => tracing::warn!(%error, "watch"),
+                    Err(error) => tracing::warn!(%error, "a watch failed, and is started again"),
                 }
             }
         })
@@ -197,7 +197,7 @@ fn watch<K: KubeMetadataResource>(
             stream::iter(match event {
                 Ok(event) => writer.apply(&context.metadata, event),
                 Err(error) => {
-                    tracing::warn!(%error, "watch");
+                    tracing::warn!(%error, "a watch failed, and is started again");
                     Vec::new()
                 }
             })
@@ -221,7 +221,7 @@ fn watch_records(
                 Ok(watcher::Event::Delete(map)) => record_deleted(&context, &map.metadata),
                 Ok(_) => None,
                 Err(error) => {
-                    tracing::warn!(%error, "watch");
+                    tracing::warn!(%error, "a watch failed, and is started again");
                     None
                 }
             })
@@ -504,7 +504,7 @@ async fn write_statuses<K: KubeMetadataResource>(
         for ((object, _), written) in chunk.iter().zip(future::join_all(writes).await) {
             match written {
                 Err(error) if object.is_tenant => {
-                    tracing::warn!(object.namespace, %error, "status not written");
+                    tracing::warn!(object.namespace, %error, "cannot write the status");
                     failed.insert(object.name.clone());
                 }
                 other => other?,

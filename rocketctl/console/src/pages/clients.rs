@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use admin::UnresponsiveBrokers;
+use admin::{UnresponsiveBrokers, client_address};
 use protocol::body::ProducerTableInfo;
 use protocol::version_name;
 use serde::Serialize;
@@ -52,7 +52,7 @@ pub(crate) fn producers(
                     .entry(producer.client_id.clone())
                     .or_insert_with(|| ProducerRow {
                         client_id: producer.client_id.clone(),
-                        address: producer.remote_ip.clone(),
+                        address: client_address(&producer.remote_ip).to_owned(),
                         language: producer.language.name().to_owned(),
                         version: version_name(producer.version),
                         last_heartbeat_ms: 0,

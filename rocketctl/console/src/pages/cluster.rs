@@ -7,7 +7,9 @@ use protocol::body::{ClusterInfo, DLedgerState};
 use protocol::controller::{ElectionReason, ReplicaFailoverStatus};
 use serde::Serialize;
 
+use super::servers::NameServerRow;
 use crate::cache::{BrokerStatusReport, CachedAdminResponse};
+use crate::consumers::ConsumerOverview;
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -19,6 +21,10 @@ pub(crate) struct ClusterPage {
     /// Sums over the masters; `None` if one of them has not answered.
     pub(crate) in_per_second: Option<f64>,
     pub(crate) out_per_second: Option<f64>,
+    pub(crate) name_servers: Vec<NameServerRow>,
+    pub(crate) health: health::ClusterHealth,
+    /// Only the first groups.
+    pub(crate) consumers: ConsumerOverview,
 }
 
 /// The brokers with the same name.

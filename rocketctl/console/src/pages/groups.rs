@@ -1,12 +1,13 @@
 //! Consumer groups: their members, and how far they are behind.
 
 use admin::{
-    BrokerConsumeProgress, ConsumerGroupDescription, QueueProgressRow, UnresponsiveBrokers,
+    BrokerConsumeProgress, ConsumerGroupDescription, ConsumerGroupTrend, QueueProgressRow,
+    UnresponsiveBrokers,
 };
 use serde::Serialize;
 
+use super::Pagination;
 use super::topics::{SMALL_BACKLOG, percent};
-use super::{Pagination, rate};
 use crate::cache::CachedAdminResponse;
 
 #[derive(Debug, Serialize)]
@@ -27,6 +28,8 @@ pub(crate) struct ConsumerGroupRow {
     pub(crate) members: Option<usize>,
     #[serde(flatten)]
     pub(crate) lag: ConsumerGroupLagSummary,
+    #[serde(flatten)]
+    pub(crate) rates: ConsumerGroupTrend,
 }
 
 /// How far a group is behind; `None` if a broker has not answered.
@@ -36,7 +39,6 @@ pub(crate) struct ConsumerGroupLagSummary {
     pub(crate) lag: Option<i64>,
     /// For how long the message that has waited longest has been waiting.
     pub(crate) lag_ms: Option<i64>,
-    pub(crate) out_per_second: Option<f64>,
     /// Change of the lag per second.
     pub(crate) lag_change: Option<f64>,
     /// Time until the lag is gone, if it goes on shrinking like this.
@@ -60,13 +62,8 @@ pub(crate) fn queues<'a>(
     progress: impl Iterator<Item = &'a CachedAdminResponse<BrokerConsumeProgress>>,
 ) -> Vec<QueueProgressRow> {
     let mut queues: Vec<QueueProgressRow> = progress
-        .filter_map(|known| Some((known, known.value.as_ref()?)))
-        .flat_map(|(known, now)| {
-            now.rows(|queue| {
-                let (_, before) = known.previous_time_and_value.as_ref()?;
-                Some(before.stats.offset_table.get(queue)?.consumer_offset)
-            })
-        })
+        .filter_map(|known| known.value.as_deref())
+        .flat_map(BrokerConsumeProgress::rows)
         .collect();
     queues.sort_by(|a, b| a.queue.cmp(&b.queue));
     let most = queues.iter().map(|queue| queue.lag).max().unwrap_or(0);
@@ -79,6 +76,7 @@ pub(crate) fn queues<'a>(
 /// Sums over all brokers. `progress`: of each broker.
 pub(crate) fn lag(
     progress: &[&CachedAdminResponse<BrokerConsumeProgress>],
+    rates: ConsumerGroupTrend,
 ) -> ConsumerGroupLagSummary {
     let Some(now) = progress
         .iter()
@@ -96,38 +94,19 @@ pub(crate) fn lag(
         .map(|queue| queue.lag_ms)
         .chain(of_lite_topics);
     let waits: Option<Vec<i64>> = waits.collect();
-    let consumed = |progress: &BrokerConsumeProgress| -> i64 {
-        progress
-            .stats
-            .offset_table
-            .values()
-            .map(|offset| offset.consumer_offset)
-            .sum()
-    };
-    let change = |figure: &dyn Fn(&BrokerConsumeProgress) -> i64| -> Option<f64> {
-        progress
-            .iter()
-            .zip(&now)
-            .map(|(known, now)| {
-                let (at, before) = known.previous_time_and_value.as_ref()?;
-                // The lag may shrink, so the rate of a counter does not fit.
-                let seconds = (known.fetched_at_ms - at) as f64 / 1000.0;
-                (seconds >= 0.5).then(|| (figure(now) - figure(before)) as f64 / seconds)
-            })
-            .sum()
-    };
-    let lag_change = change(&behind);
-    let outs = progress.iter().zip(&now).map(|(known, now)| {
+    let of_queues = rates.produced_per_second.zip(rates.consumed_per_second);
+    // Lite topics have no rates, only a lag.
+    let of_lite_topics = progress.iter().zip(&now).map(|(known, now)| {
         let (at, before) = known.previous_time_and_value.as_ref()?;
-        rate(
-            (*at, consumed(before)),
-            (known.fetched_at_ms, consumed(now)),
-        )
+        let seconds = (known.fetched_at_ms - at) as f64 / 1000.0;
+        let change = now.stats.lite_lag? - before.stats.lite_lag?;
+        (seconds >= 0.5).then(|| change as f64 / seconds)
     });
+    let lag_change = (of_queues.map(|(produced, consumed)| produced - consumed))
+        .or_else(|| of_lite_topics.sum());
     ConsumerGroupLagSummary {
         lag: Some(lag),
         lag_ms: waits.map(|waits| waits.into_iter().max().unwrap_or(0)),
-        out_per_second: outs.sum(),
         lag_change,
         gone_in_ms: lag_change
             .filter(|change| *change < 0.0 && lag > 0)
@@ -167,25 +146,22 @@ mod tests {
         let known = CachedAdminResponse {
             value: Some(progress(&[(40, 100), (5, 5)], Some(7_000))),
             fetched_at_ms: 10_000,
-            previous_time_and_value: Some((0, progress(&[(0, 80), (5, 5)], None))),
             ..CachedAdminResponse::default()
         };
-        let found = lag(&[&known]);
+        let rates = ConsumerGroupTrend {
+            produced_per_second: Some(2.0),
+            consumed_per_second: Some(4.0),
+            ..ConsumerGroupTrend::default()
+        };
+        let found = lag(&[&known], rates);
         assert_eq!((found.lag, found.lag_ms), (Some(60), Some(7_000)));
-        assert_eq!(
-            (found.out_per_second, found.lag_change),
-            (Some(4.0), Some(-2.0))
-        );
+        assert_eq!(found.lag_change, Some(-2.0));
         assert_eq!(found.gone_in_ms, Some(30_000));
         let queues = queues([&known].into_iter());
-        assert_eq!(
-            (queues[0].moved, queues[1].moved),
-            (Some(true), Some(false))
-        );
         assert_eq!((queues[0].lag_percent, queues[1].lag_percent), (60, 0));
         // One broker is silent: the sum is unknown.
         assert_eq!(
-            lag(&[&known, &CachedAdminResponse::default()]),
+            lag(&[&known, &CachedAdminResponse::default()], rates),
             ConsumerGroupLagSummary::default()
         );
     }

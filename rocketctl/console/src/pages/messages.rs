@@ -258,17 +258,10 @@ pub(crate) struct MessageDetailPage {
     pub(crate) store_host: String,
     pub(crate) properties: BTreeMap<String, String>,
     pub(crate) body: RenderedMessageBody,
-    pub(crate) groups: Vec<MessageTrack>,
-    pub(crate) knows_all_groups: bool,
-}
-
-/// Whether a group has consumed the message.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct MessageTrack {
-    pub(crate) group: String,
-    /// A name of upstream's `TrackType`.
-    pub(crate) state: &'static str,
+    /// `None` if the broker does not list the groups of the topic.
+    pub(crate) groups: Option<Vec<admin::MessageConsumption>>,
+    /// The group that has given up on it, if this is a dead letter.
+    pub(crate) dead_letter_of: Option<String>,
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! The data of each page, as plain functions over the responses of name servers and brokers. What a
 //! broker has not answered is `None`, never 0.
 
+pub(crate) mod access;
 pub(crate) mod clients;
 pub(crate) mod cluster;
-
 pub(crate) mod groups;
 pub(crate) mod lite;
 pub(crate) mod messages;
 pub(crate) mod pending;
+pub(crate) mod servers;
 pub(crate) mod topics;
 
 use admin::is_system_topic;

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use admin::UnresponsiveBrokers;
+use admin::{SCHEDULE_TOPIC, UnresponsiveBrokers};
 use serde::Serialize;
 
-use crate::cache::{BrokerStatusReport, DELAY_TOPIC, DelayedAndHalfMessageStats, HALF_TOPIC};
+use crate::cache::{BrokerStatusReport, DelayedAndHalfMessageStats, HALF_TOPIC};
 
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -47,9 +47,10 @@ pub(crate) struct DelayLevelRow {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PendingTransactionsRow {
     pub(crate) broker: String,
-    /// Messages since the oldest undecided one. Some of them may be decided. `None` if the broker
-    /// has not answered.
-    pub(crate) at_most: Option<i64>,
+    /// `None` if the broker has not answered.
+    pub(crate) open: Option<i64>,
+    /// Apache's brokers tell only how many messages follow the oldest undecided one.
+    pub(crate) is_upper_bound: bool,
 }
 
 /// What a master has answered. If it has not: whether it refuses to.
@@ -64,7 +65,7 @@ pub(crate) fn page(
     let mut levels: BTreeMap<u32, (Option<String>, i64)> = BTreeMap::new();
     let mut has_timers = false;
     let mut page = DelayedAndHalfMessagesPage {
-        delay_topic: DELAY_TOPIC,
+        delay_topic: SCHEDULE_TOPIC,
         half_topic: HALF_TOPIC,
         ..DelayedAndHalfMessagesPage::default()
     };
@@ -75,7 +76,8 @@ pub(crate) fn page(
                 page.missing.add(name, *refused);
                 page.transactions.push(PendingTransactionsRow {
                     broker: name.clone(),
-                    at_most: None,
+                    open: None,
+                    is_upper_bound: false,
                 });
                 continue;
             }
@@ -97,11 +99,13 @@ pub(crate) fn page(
         }
         let transactions = held.half_queue_progress.iter();
         let undecided = transactions.flat_map(|stats| stats.offset_table.iter());
-        let at_most = undecided.map(|(_, offsets)| offsets.lag()).sum();
-        if at_most > 0 {
+        let counted = report.runtime.open_transactions;
+        let open = counted.unwrap_or_else(|| undecided.map(|(_, offsets)| offsets.lag()).sum());
+        if open > 0 {
             page.transactions.push(PendingTransactionsRow {
                 broker: name.clone(),
-                at_most: Some(at_most),
+                open: Some(open),
+                is_upper_bound: counted.is_none(),
             });
         }
     }
@@ -175,7 +179,7 @@ mod tests {
                 max_offset,
                 ..TopicOffset::default()
             };
-            (MessageQueue::new(DELAY_TOPIC, "a", id), offsets)
+            (MessageQueue::new(SCHEDULE_TOPIC, "a", id), offsets)
         };
         // Level 2 has delivered 5 messages, the first 3 of level 4 are deleted, and level 3 never
         // had one.
@@ -223,7 +227,7 @@ mod tests {
         let undecided: Vec<_> = partly
             .transactions
             .iter()
-            .map(|row| (&*row.broker, row.at_most))
+            .map(|row| (&*row.broker, row.open))
             .collect();
         assert_eq!(undecided, [("c", None), ("d", None)]);
         assert_eq!(partly.missing.silent, ["c", "d"]);

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use admin::{
-    AdminError, ConsumerGroupBrokerReports, OffsetResetPreviewRow, OffsetResetTarget,
-    is_system_group, require_masters,
+    AdminError, BrokerConsumeProgress, ConsumerGroupBrokerReports, ConsumerGroupHistory,
+    OffsetResetPreviewRow, OffsetResetTarget, is_system_group, require_masters,
 };
 use axum::extract::Path;
 use axum::response::Response;
@@ -17,8 +17,21 @@ use super::locale::DisplayLocale;
 use super::mutation::{ClusterChangeFormRequest, ClusterChangeResultsPage, PerTargetChangeOutcome};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::topics::{encoded, route};
-use crate::cache::{AdminResponseCacheReader, DETAIL_TTL, LIST_TTL};
+use crate::cache::{AdminResponseCacheReader, CachedAdminResponse, DETAIL_TTL, LIST_TTL};
 use crate::pages::groups;
+
+/// The history of a group with these responses of all masters; empty if one is missing.
+fn history(
+    cache: &AdminResponseCacheReader,
+    group: &str,
+    progress: &[&CachedAdminResponse<BrokerConsumeProgress>],
+) -> ConsumerGroupHistory {
+    let reports: Option<Vec<_>> = (progress.iter())
+        .map(|known| Some((known.fetched_at_ms, &known.value.as_ref()?.stats)))
+        .collect();
+    let history = reports.map(|reports| cache.with_history(group, &reports, Clone::clone));
+    history.unwrap_or_default()
+}
 
 pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
@@ -55,10 +68,13 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
                 .collect::<BTreeSet<_>>()
                 .len()
         });
+        let progress: Vec<_> = progress.iter().collect();
+        let rates = history(&cache, name, &progress).trend();
         groups::ConsumerGroupRow {
             name: name.clone(),
             members: clients,
-            lag: groups::lag(&progress.iter().collect::<Vec<_>>()),
+            lag: groups::lag(&progress, rates),
+            rates,
         }
     });
     let page = groups::ConsumerGroupListPage {
@@ -82,10 +98,12 @@ async fn page(
             cache.group_config(address, name),
         )
     });
-    let responses = join_all(each).await;
+    let (responses, dead_letters) = futures::join!(join_all(each), cache.dead_letters(name));
     let progress: Vec<_> = responses.iter().map(|(progress, ..)| progress).collect();
     let mut snapshot = ConsumerGroupBrokerReports {
         queue_progress: groups::queues(progress.iter().copied()),
+        history: history(cache, name, &progress),
+        dead_letters,
         ..ConsumerGroupBrokerReports::default()
     };
     for ((broker, address), (progress, members, config)) in masters.into_iter().zip(&responses) {
@@ -130,7 +148,7 @@ async fn page(
         .ok_or_else(|| {
             ConsolePageError::not_found(format!("No broker has the consumer group {name}."))
         })?;
-    let lag = groups::lag(&progress);
+    let lag = groups::lag(&progress, group.rates);
     Ok(groups::ConsumerGroupDetailPage {
         name: name.to_owned(),
         trend: cache.trend(name.to_owned(), lag.lag),

@@ -291,7 +291,15 @@ mod tests {
                 check(&template[begin..end]);
             }
         }
+        for texts in health::Reason::ALL.iter().map(|r| r.description()) {
+            check(texts.template);
+            check(texts.impact);
+            check(texts.remedy);
+        }
         admin::DIAGNOSIS_TEXTS.iter().for_each(|text| check(text));
+        for state in admin::MessageConsumptionState::ALL {
+            check(state.text());
+        }
         assert!(
             missing.is_empty(),
             "chinese.txt lacks:\n{}",

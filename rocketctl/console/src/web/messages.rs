@@ -5,31 +5,29 @@ use std::convert::Infallible;
 
 use admin::{
     MAX_CONTENT, MessageExt, MessageSearchCriteria, RunningMessageSearch, select_broker_addr,
-    track_type,
 };
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
-use futures::future::{self, join_all};
+use futures::future;
 use futures::stream::{self, StreamExt};
-use protocol::body::{ConsumeStats, ConsumerConnection, MessageQueue, TopicRouteData};
+use protocol::body::{MessageQueue, TopicRouteData};
+use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
 use serde::Serialize;
 
 use super::mutation::ClusterChangeFormRequest;
 use super::request_context::{ConsolePageError, ConsoleRequestContext, internal_error};
 use super::topics::route;
-use crate::cache::{AdminResponseCacheReader, ClusterUnavailable, LIST_TTL, SEARCHES};
+use crate::cache::{AdminResponseCacheReader, ClusterUnavailable, SEARCHES};
 use crate::pages::messages::{
-    self, LIMITS, MAX_DISPLAY_BYTES, MessageSearchResults, MessageTrack, STREAMING_LIMITS,
+    self, LIMITS, MAX_DISPLAY_BYTES, MessageSearchResults, STREAMING_LIMITS,
 };
 
 /// Fields of the form that a kept search has. A relative time such as -1h stays relative.
 const SEARCH_FIELDS: [&str; 6] = ["topic", "id", "tag", "text", "from", "to"];
 /// Longest name of a kept search, in characters.
 const MAX_NAME: usize = 64;
-/// Groups whose progress is compared with a message.
-const MAX_GROUPS: usize = 50;
 
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -292,25 +290,11 @@ pub(super) async fn detail(
     };
     let broker = &place.1;
     let address = select_broker_addr(&route, broker).unwrap_or_default();
-    let (groups, knows_all_groups) = cache.groups_of(&message.topic).await;
-    let groups = groups.iter().take(MAX_GROUPS).map(async |group| {
-        let (members, progress) = futures::join!(
-            cache.members(&address, group, LIST_TTL),
-            cache.progress(&address, group, LIST_TTL)
-        );
-        MessageTrack {
-            group: group.clone(),
-            state: state(
-                &message,
-                broker,
-                members.value.as_deref(),
-                progress.value.as_deref().map(|progress| &progress.stats),
-            ),
-        }
-    });
+    let admin = visit.cluster.admin();
+    let groups = admin.message_consumption(broker, &address, &message);
     let page = messages::MessageDetailPage {
-        groups: join_all(groups).await,
-        knows_all_groups,
+        groups: groups.await.ok(),
+        dead_letter_of: (message.topic.strip_prefix(DLQ_GROUP_TOPIC_PREFIX)).map(str::to_owned),
         row: messages::row(broker, &message),
         offset_id: message.msg_id.clone(),
         physical_offset: message.physical_offset,
@@ -321,32 +305,6 @@ pub(super) async fn detail(
         properties: message.properties,
     };
     visit.show("message.html", &page)
-}
-
-fn state(
-    message: &MessageExt,
-    broker: &str,
-    members: Option<&Option<ConsumerConnection>>,
-    stats: Option<&ConsumeStats>,
-) -> &'static str {
-    let (Some(members), Some(stats)) = (members, stats) else {
-        return "UNKNOWN";
-    };
-    match members {
-        Some(members) => track_type(message, &[broker], members, stats),
-        None => {
-            // Nobody is connected, but the offsets still say what was consumed.
-            let offsets = stats.offset_table.get(&MessageQueue::new(
-                &message.topic,
-                broker,
-                message.queue_id,
-            ));
-            match offsets {
-                Some(offsets) if offsets.consumer_offset > message.queue_offset => "CONSUMED",
-                _ => "NOT_ONLINE",
-            }
-        }
-    }
 }
 
 /// The whole body as a file.

@@ -2,6 +2,7 @@
 //! [`change`] checks requests that change something, and [`locale`] has languages, numbers and
 //! times. The other modules have the pages.
 
+mod access;
 mod dead_letters;
 mod groups;
 mod lite;
@@ -11,6 +12,7 @@ mod mutation;
 mod overview;
 mod proxy;
 mod request_context;
+mod servers;
 mod sign_in;
 mod topics;
 
@@ -127,6 +129,10 @@ fn router(app: Arc<ConsoleAppState>) -> Router {
     let small = DefaultBodyLimit::max(MAX_SIGN_IN_FORM_BYTES);
     let pages = Router::new()
         .route("/", get(overview::cluster))
+        .route("/name-servers", get(servers::name_servers))
+        .route("/brokers/{address}", get(servers::broker))
+        .route("/users", get(access::users))
+        .route("/quotas", get(access::quotas))
         .route("/clients", get(overview::clients))
         .route("/waiting", get(overview::waiting))
         .route("/topics", get(topics::list).post(topics::create))

@@ -8,6 +8,10 @@ use futures::future::join_all;
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use crate::cache::missing_brokers;
 use crate::pages::{self, clients, pending};
+use crate::{consumers, health_check};
+
+/// Consumer groups on the first page.
+const MAX_OVERVIEW_GROUPS: usize = 8;
 
 pub(super) async fn cluster(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
@@ -24,8 +28,22 @@ pub(super) async fn cluster(visit: ConsoleRequestContext) -> Response {
     let asked = addresses
         .into_iter()
         .map(async |address| (address.clone(), cache.report(address, brokers).await));
-    let reports: BTreeMap<_, _> = join_all(asked).await.into_iter().collect();
-    visit.show("cluster.html", &pages::cluster::page(&table, &reports))
+    let (reports, name_servers, servers, mut consumers) = futures::join!(
+        join_all(asked),
+        cache.name_servers(),
+        health_check::observe_servers(&cache),
+        consumers::overview(&cache)
+    );
+    let reports: BTreeMap<_, _> = reports.into_iter().collect();
+    let health = health_check::assess(servers, &consumers);
+    consumers.groups.truncate(MAX_OVERVIEW_GROUPS);
+    let page = pages::cluster::ClusterPage {
+        name_servers: pages::servers::name_servers(&name_servers, &BTreeMap::new()),
+        consumers,
+        health,
+        ..pages::cluster::page(&table, &reports)
+    };
+    visit.show("cluster.html", &page)
 }
 
 pub(super) async fn clients(visit: ConsoleRequestContext) -> Response {

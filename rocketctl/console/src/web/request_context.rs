@@ -417,8 +417,10 @@ macro_rules! templates {
 
 pub(super) const TEMPLATES: &[(&str, &str)] = templates![
     "base.html",
+    "broker.html",
     "clients.html",
     "cluster.html",
+    "health.html",
     "dead.html",
     "delete.html",
     "found.html",
@@ -428,12 +430,15 @@ pub(super) const TEMPLATES: &[(&str, &str)] = templates![
     "macros.html",
     "message.html",
     "messages.html",
+    "name_servers.html",
     "problem.html",
+    "quotas.html",
     "reset.html",
     "results.html",
     "sign_in.html",
     "topic.html",
     "topics.html",
+    "users.html",
     "waiting.html",
 ];
 

@@ -34,6 +34,14 @@ pub(super) fn is_ours(container: &Container, name: &str) -> bool {
     container.name == name && image.contains("/rocketctl:")
 }
 
+pub(super) fn sidecar_port(
+    addresses: &LocalPodAddressAllocator,
+    pod: &LocalPodWithAddress<'_>,
+) -> Result<u16> {
+    let in_kubernetes = u16::try_from(BACKUP_PORT)?;
+    Ok(addresses.port(pod.loopback_address_index, PORT_INDEX, in_kubernetes))
+}
+
 /// The arguments of [`super::make_pod`].
 pub(super) struct LocalHelperContainerPlanner<'a> {
     pub(super) pod: &'a LocalPodWithAddress<'a>,
@@ -46,12 +54,7 @@ pub(super) struct LocalHelperContainerPlanner<'a> {
 
 impl LocalHelperContainerPlanner<'_> {
     fn sidecar_address(&self, pod: &LocalPodWithAddress<'_>) -> Result<String> {
-        let port = self.addresses.port(
-            pod.loopback_address_index,
-            PORT_INDEX,
-            u16::try_from(BACKUP_PORT)?,
-        );
-        Ok(SocketAddr::new(pod.ip, port).to_string())
+        Ok(SocketAddr::new(pod.ip, sidecar_port(self.addresses, pod)?).to_string())
     }
 
     /// The container with this name, if the pod has it.

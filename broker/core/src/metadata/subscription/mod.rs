@@ -137,8 +137,10 @@ impl SubscriptionGroupManager {
         for config in configs {
             tracing::info!(
                 group = config.group_name,
-                ?config,
-                "the consumer group's settings change"
+                consume_enable = config.consume_enable,
+                fifo = config.consume_message_orderly,
+                max_retries = config.retry_max_times,
+                "saving the settings of a consumer group"
             );
             inner
                 .groups

@@ -676,8 +676,11 @@ impl TopicConfigManager {
         let proposed = self
             .changes_pending_state_log
             .push(MetadataChange::Topics(changed.clone()));
-        tracing::info!(?names, ?proposed, "order flags follow the name servers");
         if proposed.is_ok() {
+            tracing::info!(
+                topics = names.join(","),
+                "took over from the name servers which topics are ordered"
+            );
             self.publish(&before, topics);
         }
     }

@@ -76,7 +76,7 @@ pub(super) async fn run(failover: &ControllerModeFailoverService) {
             Ok(response) => {
                 answered_at = clock.monotonic();
                 if let Some(after) = log_throttle.record_success(Instant::now()) {
-                    tracing::info!(?after, "the controller answers again");
+                    tracing::info!("the controller answers again after {} s", after.as_secs());
                 }
                 let keeps_master = !may_lead && !response.has_candidate;
                 (failover.member()).accept(&report, response, sent_at, answered_at);

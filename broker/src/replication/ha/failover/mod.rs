@@ -73,6 +73,7 @@ impl ControllerModeFailoverService {
                 for_clients: node.address(),
                 for_brokers: node.address_for_brokers(),
                 replication: node.ha_address(),
+                pod: broker_core::node::settings::own_pod().unwrap_or_default(),
             },
             ..ReplicaHeartbeat::default()
         };

@@ -1,0 +1,127 @@
+//! The facts about a broker's health, for its metrics and for `rocketctl health` and the console.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use broker_core::BrokerState;
+use broker_core::replication::election::required_replicas;
+use broker_core::replication::replicas::{InSyncReplicaPolicy, SlaveReplica};
+use config::broker::BrokerRole;
+use protocol::body::DLedgerMember;
+use protocol::health::{BrokerHealthReport, ExhaustedQuota, ReplicaCounts};
+
+use crate::context::BrokerContext;
+use crate::replication::ha;
+
+/// How long a failed send or a limited request is reported.
+const RECENT: Duration = Duration::from_secs(30);
+/// Limit of quotas in a report, which is part of a header.
+const MAX_EXHAUSTED_QUOTAS: usize = 16;
+/// A slave that has missed this many heartbeats is not counted, though its connection is open.
+const MAX_MISSED_HEARTBEATS: i64 = 2;
+
+pub(crate) fn report(context: &BrokerContext) -> BrokerHealthReport {
+    let broker = &context.state;
+    let failover = ha::member_status(broker);
+    let (known_name_servers, registered_name_servers) = {
+        let registration = broker.node.registrar.state();
+        (
+            registration.known_servers(),
+            registration.registered_servers(),
+        )
+    };
+    BrokerHealthReport {
+        is_master: broker.node.is_master(),
+        elects_master: broker.node.elects_master(),
+        replicas: replica_counts(context),
+        lacks_controller: failover.as_ref().is_some_and(|own| !own.has_controller),
+        election_problem: failover.and_then(|own| own.problem),
+        not_writable_reason: broker.store.writable().err().map(|why| why.to_string()),
+        recent_send_failures: broker.node.metrics.failed_sends.recent(RECENT),
+        exhausted_quotas: exhausted_quotas(broker),
+        known_name_servers,
+        registered_name_servers,
+        backup_sidecar_port: Some(broker.node.config().backup_sidecar_port).filter(|p| *p != 0),
+    }
+}
+
+/// See [`BrokerHealthReport::replicas`].
+pub(crate) fn replica_counts(context: &BrokerContext) -> ReplicaCounts {
+    let broker = &context.state;
+    let mut counts = if let Some(group) = context.dledger.get() {
+        let members = group.report().members;
+        let voters = || members.iter().filter(|member| member.voter);
+        let is_in_sync = |member: &&DLedgerMember| member.recently_active && member.sure;
+        ReplicaCounts::of_raft(voters().count(), voters().filter(is_in_sync).count())
+    } else if let Some(status) = ha::member_status(broker) {
+        let (required, state) = (required_replicas(&broker.node.config()), status.state);
+        let is_in_set = |id: &u64| state.as_ref().is_some_and(|s| s.in_sync.contains(id));
+        // The controller removes a member from the set only later, or not at all if it is needed.
+        let mut following: Vec<_> = (broker.replicas.slaves().iter())
+            .filter(|slave| is_responsive(broker, slave))
+            .filter_map(|slave| slave.replica_id.filter(is_in_set))
+            .collect();
+        following.sort_unstable();
+        following.dedup();
+        ReplicaCounts {
+            expected: state.map_or(0, |s| s.members.len()).max(required),
+            required,
+            in_sync: 1 + following.len(),
+        }
+    } else {
+        with_fixed_roles(broker)
+    };
+    if !broker.node.is_master() {
+        counts.in_sync = 0;
+    }
+    counts
+}
+
+fn with_fixed_roles(broker: &BrokerState) -> ReplicaCounts {
+    let config = broker.node.config();
+    let policy = InSyncReplicaPolicy::new(&config);
+    let required = if config.broker_role != BrokerRole::SyncMaster {
+        1
+    } else if policy.auto_in_sync_replicas || policy.needs_all_acks {
+        policy.min_in_sync_replicas
+    } else {
+        policy.in_sync_replicas
+    };
+    let slaves = broker.replicas.slaves();
+    let in_sync = 1
+        + (slaves.iter())
+            .filter(|slave| ha::is_in_sync(broker, slave) && is_responsive(broker, slave))
+            .count();
+    let expected = match config.total_replicas {
+        ..=1 => 1 + broker.replicas.recent_slave_count(),
+        total => total.unsigned_abs() as usize,
+    };
+    ReplicaCounts {
+        expected: expected.max(required).max(in_sync),
+        required,
+        in_sync,
+    }
+}
+
+fn is_responsive(broker: &BrokerState, slave: &SlaveReplica) -> bool {
+    let silent_ms = broker.node.clock.now_ms() - slave.acked_at_ms.load(Ordering::Relaxed);
+    let interval_ms = i64::from(broker.node.config().ha_send_heartbeat_interval);
+    silent_ms <= MAX_MISSED_HEARTBEATS * interval_ms
+}
+
+fn exhausted_quotas(broker: &BrokerState) -> Vec<ExhaustedQuota> {
+    let since = broker.node.clock.monotonic().saturating_sub(RECENT);
+    let mut exhausted = Vec::new();
+    for (name, limiter) in broker.metadata.quotas() {
+        let limits = limiter.quota().limits();
+        let limits = limits.filter(|(kind, _)| limiter.is_exhausted(*kind, since));
+        exhausted.extend(limits.map(|(kind, limit)| ExhaustedQuota {
+            scope: limiter.scope().name().to_owned(),
+            name: name.clone(),
+            quota: kind.name().to_owned(),
+            limit: limit.get(),
+        }));
+    }
+    exhausted.truncate(MAX_EXHAUSTED_QUOTAS);
+    exhausted
+}

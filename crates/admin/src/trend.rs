@@ -1,0 +1,433 @@
+//! What the offsets of a consumer group say over time: its rates, and whether it keeps up.
+//!
+//! "Consumed" always means that the offset is committed. Brokers count what they deliver, but a
+//! client fetches thousands of messages ahead, so that rate hides a slow consumer.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use protocol::body::{ConsumeStats, MessageQueue, TopicStatsTable};
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+use serde::Serialize;
+
+/// Clients commit their offsets this often, so a sample may miss the work of this time.
+pub const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
+/// Samples must span this time for a [`ConsumerPace`]. A consumer that keeps up may need two commit
+/// intervals for a message.
+pub const MIN_PACE_WINDOW: Duration = Duration::from_secs(12);
+/// A sample that follows the previous one sooner is dropped.
+const MIN_SAMPLE_SPACING_MS: i64 = 2_000;
+/// Rates are averages over this time, if the samples reach so far back.
+const RATE_WINDOW_MS: i64 = 30_000;
+/// Older samples are forgotten, except the last but one.
+const MAX_WINDOW_MS: i64 = 120_000;
+/// A group with less lag is never called slow or stalled.
+pub const MIN_LAG: i64 = 10;
+/// A group is failing if it retries this share of what it consumes, and at least [`MIN_RETRIES`].
+const FAILING_RETRY_RATIO: f64 = 0.1;
+const MIN_RETRIES: i64 = 3;
+/// A group is failing for this time after a dead letter.
+const RECENT_DEAD_LETTER_MS: i64 = 600_000;
+
+/// Whether a group keeps up with its producers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum ConsumerPace {
+    /// The samples do not decide it yet.
+    #[default]
+    Unknown,
+    /// Its lag is small or short-lived.
+    KeepingUp,
+    /// It is behind, and its lag shrinks.
+    CatchingUp,
+    /// It is behind, and consumes less than its producers send.
+    Slow,
+    /// It is behind, and consumes nothing. Perhaps it has no member.
+    Stalled,
+}
+
+/// The rates of a group, in messages per second. They are `None` until there are two samples, and
+/// for groups of lite consumers, whose offsets brokers do not list.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ConsumerGroupTrend {
+    /// Messages that arrive in its topics.
+    pub produced_per_second: Option<f64>,
+    /// Messages of its topics whose offsets it commits.
+    pub consumed_per_second: Option<f64>,
+    /// Failed messages that arrive in its retry topics.
+    pub retried_per_second: Option<f64>,
+    /// Whether it keeps up.
+    pub pace: ConsumerPace,
+    /// Whether a considerable share of its messages is retried.
+    pub retries_often: bool,
+}
+
+/// The dead letters of a group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DeadLetterSummary {
+    /// How many are stored.
+    pub count: i64,
+    /// When the newest was stored, in milliseconds since 1970.
+    pub newest_ms: Option<i64>,
+}
+
+impl DeadLetterSummary {
+    /// Sums up the statistics of a dead-letter topic on all its brokers.
+    pub fn of<'a>(stats: impl IntoIterator<Item = &'a TopicStatsTable>) -> Self {
+        let mut sum = Self::default();
+        for queue in stats.into_iter().flat_map(|s| s.offset_table.values()) {
+            if queue.max_offset > queue.min_offset {
+                sum.count += queue.max_offset - queue.min_offset;
+                sum.newest_ms = sum.newest_ms.max(Some(queue.last_update_timestamp));
+            }
+        }
+        sum
+    }
+
+    /// Whether one was added in the last ten minutes.
+    pub fn is_recent(&self, now_ms: i64) -> bool {
+        self.newest_ms
+            .is_some_and(|at| now_ms - at < RECENT_DEAD_LETTER_MS)
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct QueueSample {
+    at_ms: i64,
+    end: i64,
+    delivered: i64,
+    committed: i64,
+}
+
+/// Recent samples of the offsets of one group.
+#[derive(Clone, Debug, Default)]
+pub struct ConsumerGroupHistory {
+    queues: Vec<MessageQueue>,
+    /// The oldest first. Each has an entry for each of `queues`.
+    samples: VecDeque<Vec<QueueSample>>,
+}
+
+/// Sums over some queues, between two samples.
+#[derive(Default)]
+struct OffsetChange {
+    lag_before: i64,
+    lag_after: i64,
+    produced: i64,
+    consumed: i64,
+    produced_per_second: f64,
+    consumed_per_second: f64,
+}
+
+/// Brokers answer at different times, so this is the time that all queues span.
+fn span_ms(before: &[QueueSample], after: &[QueueSample]) -> i64 {
+    let spans = before.iter().zip(after).map(|(a, b)| b.at_ms - a.at_ms);
+    spans.min().unwrap_or(0)
+}
+
+fn is_retry(queue: &MessageQueue) -> bool {
+    queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
+}
+
+impl ConsumerGroupHistory {
+    /// Adds a sample: the statistics of **all** masters, each with the time of its response in
+    /// milliseconds. A change of the queues, or an offset that goes back, begins a new history.
+    pub fn record<'a>(&mut self, reports: impl IntoIterator<Item = (i64, &'a ConsumeStats)>) {
+        let mut rows = Vec::new();
+        for (at_ms, stats) in reports {
+            rows.extend(stats.offset_table.iter().map(|(queue, offsets)| {
+                let sample = QueueSample {
+                    at_ms,
+                    end: offsets.broker_offset,
+                    delivered: offsets.pull_offset.unwrap_or(offsets.consumer_offset),
+                    committed: offsets.consumer_offset,
+                };
+                (queue, sample)
+            }));
+        }
+        rows.sort_by_key(|(queue, _)| *queue);
+        let (queues, sample): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
+        if !self.queues.iter().eq(queues.iter().copied()) {
+            self.queues = queues.into_iter().cloned().collect();
+            self.samples.clear();
+        }
+        if let Some(last) = self.samples.back() {
+            if span_ms(last, &sample) < MIN_SAMPLE_SPACING_MS {
+                return;
+            }
+            let mut pairs = last.iter().zip(&sample);
+            if pairs.any(|(a, b)| b.committed < a.committed || b.end < a.end) {
+                self.samples.clear();
+            }
+        }
+        while self.samples.len() > 1 && span_ms(&self.samples[0], &sample) > MAX_WINDOW_MS {
+            self.samples.pop_front();
+        }
+        self.samples.push_back(sample);
+    }
+
+    /// The earlier samples with their distance from the last one, the nearest first.
+    fn windows(&self) -> impl Iterator<Item = (i64, &[QueueSample])> {
+        let last = self.samples.back().map_or(&[][..], Vec::as_slice);
+        let earlier = self.samples.iter().rev().skip(1);
+        earlier.map(move |before| (span_ms(before, last), before.as_slice()))
+    }
+
+    fn pace_windows(&self) -> impl Iterator<Item = (i64, &[QueueSample])> {
+        self.windows()
+            .filter(|(ms, _)| Duration::from_millis(ms.unsigned_abs()) >= MIN_PACE_WINDOW)
+    }
+
+    fn change_since(
+        &self,
+        before: &[QueueSample],
+        counts: impl Fn(&MessageQueue, &QueueSample, &QueueSample) -> bool,
+    ) -> OffsetChange {
+        let mut sum = OffsetChange::default();
+        let last = self.samples.back().into_iter().flatten();
+        for ((queue, a), b) in self.queues.iter().zip(before).zip(last) {
+            if counts(queue, a, b) {
+                let seconds = (b.at_ms - a.at_ms) as f64 / 1000.0;
+                let (produced, consumed) = (b.end - a.end, b.committed - a.committed);
+                sum.lag_before += (a.end - a.committed).max(0);
+                sum.lag_after += (b.end - b.committed).max(0);
+                sum.produced += produced;
+                sum.consumed += consumed;
+                sum.produced_per_second += produced as f64 / seconds;
+                sum.consumed_per_second += consumed as f64 / seconds;
+            }
+        }
+        sum
+    }
+
+    /// Whether the group has committed anything in a queue during the last [`MIN_PACE_WINDOW`].
+    pub(crate) fn has_moved(&self, queue: &MessageQueue) -> Option<bool> {
+        let index = self.queues.binary_search(queue).ok()?;
+        let (_, before) = self.pace_windows().next()?;
+        Some(self.samples.back()?[index].committed != before[index].committed)
+    }
+
+    /// The rates and the pace at the time of the last sample.
+    pub fn trend(&self) -> ConsumerGroupTrend {
+        let recent = self.windows().take_while(|(ms, _)| *ms <= RATE_WINDOW_MS);
+        let Some((_, before)) = recent.last().or_else(|| self.windows().next()) else {
+            return ConsumerGroupTrend::default();
+        };
+        let fresh = self.change_since(before, |queue, _, _| !is_retry(queue));
+        let retries = self.change_since(before, |queue, _, _| is_retry(queue));
+        ConsumerGroupTrend {
+            produced_per_second: Some(fresh.produced_per_second),
+            consumed_per_second: Some(fresh.consumed_per_second),
+            retried_per_second: Some(retries.produced_per_second),
+            pace: self.pace(),
+            retries_often: retries.produced >= MIN_RETRIES
+                && retries.produced as f64 >= FAILING_RETRY_RATIO * fresh.consumed as f64,
+        }
+    }
+
+    fn pace(&self) -> ConsumerPace {
+        let Some((_, nearest)) = self.pace_windows().next() else {
+            return ConsumerPace::Unknown;
+        };
+        // What waited at the beginning of the window is not all consumed at its end. A burst
+        // within the window does not count, nor does the lag between two commits.
+        let is_behind = |change: &OffsetChange| {
+            change.consumed < change.lag_before && change.lag_after >= MIN_LAG
+        };
+        let all = self.change_since(nearest, |queue, _, _| !is_retry(queue));
+        if is_behind(&all) && all.consumed == 0 {
+            return ConsumerPace::Stalled;
+        }
+        // One unacknowledged message holds the offset of its queue, however fast the others are.
+        let flowing = |before| {
+            self.change_since(before, |queue, a, b| {
+                !is_retry(queue) && (b.committed > a.committed || b.delivered == a.delivered)
+            })
+        };
+        let latest = flowing(nearest);
+        if !is_behind(&latest) {
+            return ConsumerPace::KeepingUp;
+        }
+        if latest.consumed_per_second > latest.produced_per_second {
+            return ConsumerPace::CatchingUp;
+        }
+        // The closer the two rates are, the longer the window in which the difference is more than
+        // a commit that is still to come.
+        let is_slow = self.pace_windows().any(|(ms, before)| {
+            let change = flowing(before);
+            let committed_share = 1.0 - COMMIT_INTERVAL.as_secs_f64() * 1000.0 / ms as f64;
+            is_behind(&change)
+                && change.consumed_per_second < change.produced_per_second * committed_share
+        });
+        if is_slow && latest.consumed < latest.produced {
+            ConsumerPace::Slow
+        } else {
+            ConsumerPace::Unknown
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use protocol::body::{OffsetWrapper, TopicOffset};
+
+    use super::ConsumerPace::{CatchingUp, KeepingUp, Slow, Stalled, Unknown};
+    use super::*;
+
+    /// Topic, end, delivered and committed offset of each queue.
+    fn stats(queues: &[(&str, i64, i64, i64)]) -> ConsumeStats {
+        let rows = (0..).zip(queues).map(|(id, (topic, end, pulled, done))| {
+            let offsets = OffsetWrapper {
+                broker_offset: *end,
+                consumer_offset: *done,
+                pull_offset: Some(*pulled),
+                last_timestamp: 0,
+            };
+            (MessageQueue::new(*topic, "a", id), offsets)
+        });
+        ConsumeStats {
+            offset_table: rows.collect(),
+            ..ConsumeStats::default()
+        }
+    }
+
+    /// The trend after each sample of three minutes. `at` gets the time in seconds.
+    fn trends(every: usize, at: impl Fn(i64) -> ConsumeStats) -> Vec<ConsumerGroupTrend> {
+        let mut history = ConsumerGroupHistory::default();
+        let sample = |second| {
+            history.record([(second * 1000, &at(second))]);
+            history.trend()
+        };
+        (0..180).step_by(every).map(sample).collect()
+    }
+
+    /// The paces of a client that fetches everything at once, and commits every five seconds.
+    fn paces(
+        every: usize,
+        phase: i64,
+        produced: impl Fn(i64) -> i64,
+        consumed: impl Fn(i64) -> i64,
+    ) -> Vec<ConsumerPace> {
+        let at = |second: i64| {
+            let committed_at = (second - (second + phase) % 5).max(0);
+            let done = consumed(committed_at).min(produced(committed_at));
+            stats(&[("T", produced(second), produced(second), done)])
+        };
+        trends(every, at).iter().map(|trend| trend.pace).collect()
+    }
+
+    fn schedules() -> impl Iterator<Item = (usize, i64)> {
+        let intervals = [3, 4, 7, 12, 13, 60].into_iter();
+        intervals.flat_map(|every| (0..5).map(move |phase| (every, phase)))
+    }
+
+    #[test]
+    fn a_consumer_at_half_the_rate_is_slow() {
+        for (every, phase) in schedules() {
+            let paces = paces(every, phase, |s| 1_024 + 11 * s, |s| 5 * s);
+            assert_eq!(paces[0], Unknown);
+            let later = &paces[24_usize.div_ceil(every)..];
+            assert!(later.iter().all(|pace| *pace == Slow), "{every}: {paces:?}");
+        }
+    }
+
+    #[test]
+    fn a_small_difference_shows_in_a_longer_window() {
+        let paces = paces(5, 0, |s| 50_000 + 100 * s, |s| 90 * s);
+        assert_eq!((paces[6], paces[12]), (Unknown, Slow));
+    }
+
+    #[test]
+    fn a_consumer_that_keeps_up_or_catches_up_is_never_slow() {
+        type Count = fn(i64) -> i64;
+        let cases: [(&str, Count, Count); 6] = [
+            ("under load", |s| 50_000 * s, |s| 50_000 * s),
+            ("five seconds late", |s| 900 * s, |s| 900 * (s - 5).max(0)),
+            ("growing load", |s| 10 * s * s, |s| 10 * s * s),
+            ("batches", |s| s / 20 * (s / 20) * 1_000, |_| i64::MAX),
+            ("constant lag", |s| 9_000 + 100 * s, |s| 100 * s),
+            ("barely catching up", |s| 9_000 + 100 * s, |s| 101 * s),
+        ];
+        for (name, produced, consumed) in cases {
+            for (every, phase) in schedules() {
+                let paces = paces(every, phase, produced, consumed);
+                let is_bad = paces.contains(&Slow) || paces.contains(&Stalled);
+                assert!(!is_bad, "{name}, {every}, {phase}: {paces:?}");
+            }
+        }
+        let burst = paces(
+            4,
+            0,
+            |s| if s < 30 { 0 } else { 100_000 },
+            |s| 100 * (s - 30).max(0),
+        );
+        assert!(!burst.contains(&Slow), "{burst:?}");
+        assert_eq!(burst.last(), Some(&CatchingUp));
+    }
+
+    #[test]
+    fn a_consumer_that_returns_is_catching_up_although_its_lag_has_grown() {
+        let paces = paces(5, 0, |s| 100 + 10 * s, |s| 15 * (s - 100).max(0));
+        assert_eq!((paces[20], paces[23]), (Stalled, CatchingUp));
+    }
+
+    #[test]
+    fn one_unacknowledged_message_does_not_make_a_group_slow() {
+        let at = |s| stats(&[("T", 50 * s, 50 * s, 0), ("T", 50 * s, 50 * s, 50 * s)]);
+        assert_eq!(trends(4, at).last().unwrap().pace, KeepingUp);
+    }
+
+    #[test]
+    fn retries_count_apart_and_relative_to_what_is_consumed() {
+        let retrying = |rate: i64| {
+            let at = |s| {
+                let (all, failed) = (100 * s, rate * s);
+                stats(&[("T", all, all, all), ("%RETRY%g_T", failed, failed, failed)])
+            };
+            *trends(5, at).last().unwrap()
+        };
+        let often = ConsumerGroupTrend {
+            produced_per_second: Some(100.0),
+            consumed_per_second: Some(100.0),
+            retried_per_second: Some(20.0),
+            pace: KeepingUp,
+            retries_often: true,
+        };
+        assert_eq!(retrying(20), often);
+        assert!(!retrying(1).retries_often);
+    }
+
+    #[test]
+    fn a_reset_or_another_queue_begins_a_new_history() {
+        for changed in [
+            stats(&[("T", 900, 0, 0)]),
+            stats(&[("T", 900, 600, 600), ("U", 900, 0, 0)]),
+        ] {
+            let mut history = ConsumerGroupHistory::default();
+            history.record([(0, &stats(&[("T", 600, 500, 500)]))]);
+            history.record([(20_000, &changed)]);
+            assert_eq!(history.trend(), ConsumerGroupTrend::default());
+        }
+    }
+
+    #[test]
+    fn only_stored_dead_letters_count() {
+        let queue = |min_offset, max_offset, last_update_timestamp| TopicStatsTable {
+            offset_table: [(
+                MessageQueue::new("%DLQ%g", "a", 0),
+                TopicOffset {
+                    last_update_timestamp,
+                    max_offset,
+                    min_offset,
+                },
+            )]
+            .into_iter()
+            .collect(),
+            ..TopicStatsTable::default()
+        };
+        let sum = DeadLetterSummary::of(&[queue(2, 5, 1_000), queue(7, 7, 9_000)]);
+        assert_eq!((sum.count, sum.newest_ms), (3, Some(1_000)));
+        assert!(sum.is_recent(60_000) && !sum.is_recent(700_000));
+    }
+}

@@ -1,0 +1,116 @@
+//! The lag, pace and failures of all consumer groups, for the first page and the health check.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use admin::{
+    ConsumerGroupTrend, ConsumerPace, DeadLetterSummary, MIN_LAG, consumer_lag, is_system_group,
+};
+use futures::future::{join, join_all};
+use protocol::body::ConsumeStats;
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+use serde::Serialize;
+
+use crate::cache::{AdminResponseCacheReader, now_ms};
+
+/// A group that has consumed a retry within this time may be failing.
+const RECENT_RETRY_MS: i64 = 60_000;
+
+/// The sums are `None` if a broker has not answered.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ConsumerOverview {
+    /// Without those of the system. The worst come first.
+    pub(crate) groups: Vec<ConsumerGroupStatus>,
+    pub(crate) lag: Option<i64>,
+    pub(crate) dead_letters: Option<i64>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ConsumerGroupStatus {
+    pub(crate) name: String,
+    pub(crate) lag: Option<i64>,
+    /// The part of the lag that is in retry topics.
+    pub(crate) retry_lag: Option<i64>,
+    pub(crate) dead_letters: Option<DeadLetterSummary>,
+    #[serde(flatten)]
+    pub(crate) trend: ConsumerGroupTrend,
+    /// It retries many messages, or has a new dead letter.
+    pub(crate) is_failing: bool,
+    /// Messages wait or fail, and only further samples can tell whether that is a problem.
+    pub(crate) needs_more_samples: bool,
+}
+
+impl ConsumerGroupStatus {
+    /// `stats`: of all brokers; `None` if one has not answered.
+    fn new(
+        name: &str,
+        stats: Option<&[(i64, &ConsumeStats)]>,
+        trend: ConsumerGroupTrend,
+        dead_letters: Option<DeadLetterSummary>,
+        now_ms: i64,
+    ) -> Self {
+        let each = || stats.into_iter().flatten().map(|(_, stats)| *stats);
+        let (retries, fresh): (Vec<_>, Vec<_>) = each()
+            .flat_map(|stats| stats.offset_table.iter())
+            .partition(|(queue, _)| queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX));
+        let is_suspect = fresh.iter().map(|(_, at)| at.lag()).sum::<i64>() >= MIN_LAG
+            || (retries.iter()).any(|(_, at)| now_ms - at.last_timestamp < RECENT_RETRY_MS);
+        Self {
+            name: name.to_owned(),
+            lag: stats.map(|_| each().map(consumer_lag).sum()),
+            retry_lag: stats.map(|_| retries.iter().map(|(_, at)| at.lag()).sum()),
+            dead_letters,
+            trend,
+            is_failing: trend.retries_often || dead_letters.is_some_and(|d| d.is_recent(now_ms)),
+            needs_more_samples: is_suspect && trend.pace == ConsumerPace::Unknown,
+        }
+    }
+
+    fn urgency(&self) -> (bool, Option<i64>, Option<i64>) {
+        let is_behind = matches!(self.trend.pace, ConsumerPace::Slow | ConsumerPace::Stalled);
+        let dead_letters = self.dead_letters.map(|dead| dead.count);
+        (is_behind || self.is_failing, self.lag, dead_letters)
+    }
+}
+
+/// Each call adds a sample to the history of every group.
+pub(crate) async fn overview(cache: &AdminResponseCacheReader) -> ConsumerOverview {
+    let Ok(masters) = cache.masters().await else {
+        return ConsumerOverview::default();
+    };
+    let asked = (masters.iter()).map(|(_, address)| cache.all_progress(address, masters.len()));
+    let (responses, dead_letters) = join(join_all(asked), cache.all_dead_letters()).await;
+    let is_complete = responses.iter().all(|known| known.value.is_some());
+
+    let mut stats_by_group: BTreeMap<&str, Vec<(i64, &ConsumeStats)>> = BTreeMap::new();
+    for known in &responses {
+        let lists = known.value.iter().map(Arc::as_ref);
+        for (group, stats) in lists.flat_map(|list| list.consume_stats_list.iter().flatten()) {
+            let timed = stats.iter().map(|stats| (known.fetched_at_ms, stats));
+            stats_by_group.entry(group).or_default().extend(timed);
+        }
+    }
+    for group in dead_letters.iter().flat_map(BTreeMap::keys) {
+        stats_by_group.entry(group).or_default();
+    }
+    stats_by_group.retain(|group, _| !is_system_group(group));
+
+    let now_ms = now_ms();
+    let status = |(name, stats): (&&str, &Vec<(i64, &ConsumeStats)>)| {
+        let stats = is_complete.then_some(stats.as_slice());
+        let trend = stats.map(|stats| cache.with_history(name, stats, |history| history.trend()));
+        let none = Some(DeadLetterSummary::default());
+        let dead = (dead_letters.as_ref()).and_then(|all| all.get(*name).copied().unwrap_or(none));
+        ConsumerGroupStatus::new(name, stats, trend.unwrap_or_default(), dead, now_ms)
+    };
+    let mut groups: Vec<_> = stats_by_group.iter().map(status).collect();
+    groups.sort_by_key(|group| std::cmp::Reverse(group.urgency()));
+    let count = |group: &ConsumerGroupStatus| Some(group.dead_letters?.count);
+    ConsumerOverview {
+        lag: is_complete.then(|| groups.iter().filter_map(|group| group.lag).sum()),
+        dead_letters: dead_letters.as_ref().and(groups.iter().map(count).sum()),
+        groups,
+    }
+}

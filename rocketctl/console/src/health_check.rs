@@ -1,0 +1,136 @@
+//! Collects the input of the health model, for the first page and for `rocketctl health`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin::{AdminClient, ConsumerPace};
+use futures::future::{join, join_all};
+use health::{
+    BrokerGroupObservation, BrokerObservation, BrokerState, ClusterHealth, ClusterObservation,
+    ConsumerGroupObservation, NameServerObservation, ProbeResult, Severity,
+};
+use protocol::body::BrokerData;
+use protocol::constants::MASTER_ID;
+use tokio::time::Instant;
+
+use crate::cache::{
+    AdminResponseCacheReader, CachedAdminResponse, ClusterAdminResponseCache, DETAIL_TTL,
+};
+use crate::consumers::{self, ConsumerGroupStatus, ConsumerOverview};
+
+/// Consumer groups that can have findings. The worst come first.
+const MAX_CONSUMER_GROUPS: usize = 20;
+/// Name servers, brokers and sidecars are asked in turn, and each request may time out.
+const ROUND_TIMEOUT: Duration = AdminClient::TIMEOUT.saturating_mul(4);
+
+/// Judges a cluster. While it is unclear whether a consumer group keeps up, and nothing is
+/// critical, this samples its offsets for at most `max_sampling_time`.
+pub async fn check_health(admin: AdminClient, max_sampling_time: Duration) -> ClusterHealth {
+    let cache = Arc::new(ClusterAdminResponseCache::new(admin));
+    let began = Instant::now();
+    loop {
+        let reader = cache.reader_within(ROUND_TIMEOUT);
+        let (servers, consumers) =
+            join(observe_servers(&reader), consumers::overview(&reader)).await;
+        let health = assess(servers, &consumers);
+        if health.severity == Some(Severity::Critical)
+            || !consumers.groups.iter().any(|g| g.needs_more_samples)
+            || began.elapsed() + DETAIL_TTL > max_sampling_time
+        {
+            return health;
+        }
+        tokio::time::sleep(DETAIL_TTL).await;
+    }
+}
+
+pub(crate) fn assess(servers: ClusterObservation, consumers: &ConsumerOverview) -> ClusterHealth {
+    let groups = consumers.groups.iter().map(observe_consumer_group);
+    let affected = groups.filter(|group| group.is_falling_behind || group.is_failing);
+    health::assess(&ClusterObservation {
+        consumer_groups: affected.take(MAX_CONSUMER_GROUPS).collect(),
+        ..servers
+    })
+}
+
+fn observe_consumer_group(group: &ConsumerGroupStatus) -> ConsumerGroupObservation {
+    ConsumerGroupObservation {
+        name: group.name.clone(),
+        lag: group.lag.unwrap_or(0),
+        is_falling_behind: match group.trend.pace {
+            ConsumerPace::Slow => true,
+            ConsumerPace::Stalled => group.trend.produced_per_second > Some(0.0),
+            _ => false,
+        },
+        is_failing: group.is_failing,
+    }
+}
+
+pub(crate) async fn observe_servers(cache: &AdminResponseCacheReader) -> ClusterObservation {
+    let name_servers = cache.name_servers().await;
+    // One that has just started does not know all groups yet.
+    let mut groups: BTreeMap<&String, &BrokerData> = BTreeMap::new();
+    let reports = name_servers.iter().filter_map(|(_, r)| r.value.as_deref());
+    for (name, group) in reports.flat_map(|report| &report.cluster.broker_addr_table) {
+        let known = groups.entry(name).or_insert(group);
+        if group.broker_addrs.len() > known.broker_addrs.len() {
+            *known = group;
+        }
+    }
+    let broker_count = groups.values().map(|group| group.broker_addrs.len()).sum();
+    let mut observations = Vec::new();
+    for (name, group) in groups {
+        let brokers = (group.broker_addrs.iter())
+            .map(|(id, address)| observe_broker(cache, *id, address, broker_count));
+        let (name, brokers) = (name.clone(), join_all(brokers));
+        observations.push(async move {
+            let brokers = brokers.await;
+            BrokerGroupObservation { name, brokers }
+        });
+    }
+    ClusterObservation {
+        broker_groups: join_all(observations).await,
+        name_servers: (name_servers.iter())
+            .map(|(address, response)| NameServerObservation {
+                address: address.clone(),
+                missing_broker_groups: probe(response, |report| report.missing_groups.clone()),
+            })
+            .collect(),
+        consumer_groups: Vec::new(),
+    }
+}
+
+async fn observe_broker(
+    cache: &AdminResponseCacheReader,
+    id: i64,
+    address: &str,
+    broker_count: usize,
+) -> BrokerObservation {
+    let response = cache.report(address, broker_count).await;
+    let sidecar = response.value.as_ref().and_then(|report| {
+        let port = report.runtime.health.as_ref()?.backup_sidecar_port?;
+        Some(format!("{}:{port}", address.rsplit_once(':')?.0))
+    });
+    BrokerObservation {
+        address: address.to_owned(),
+        is_registered_as_master: id == MASTER_ID,
+        state: probe(&response, |report| BrokerState {
+            report: report.runtime.health.clone(),
+            is_raft_member: report.dledger.is_some(),
+            disk_ratio: report.runtime.commit_log_disk_ratio,
+        }),
+        backup_error: match sidecar {
+            Some(sidecar) => cache.backup_error(&sidecar).await,
+            None => None,
+        },
+    }
+}
+
+fn probe<T, U>(response: &CachedAdminResponse<T>, read: impl FnOnce(&T) -> U) -> ProbeResult<U> {
+    match (&response.value, &response.failure) {
+        (Some(value), _) => ProbeResult::Ok(read(value)),
+        (None, Some(error)) if response.is_refused() => ProbeResult::Refused(error.to_string()),
+        (None, Some(_)) => ProbeResult::Unresponsive,
+        (None, None) => ProbeResult::Pending,
+    }
+}

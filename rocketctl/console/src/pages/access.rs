@@ -1,0 +1,191 @@
+//! Users with their permissions, and quotas. Each broker group has its own, so a row names the
+//! brokers that have it, and what differs between brokers gets a row for each form.
+
+use std::collections::BTreeMap;
+
+use admin::UnresponsiveBrokers;
+use protocol::body::{AclInfo, PolicyEntryInfo, UserInfo};
+use protocol::health::ExhaustedQuota;
+use protocol::quota::Quota;
+use serde::Serialize;
+
+use super::Pagination;
+
+/// A user on one broker. It has no field for the password.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct UserSettings {
+    is_super: bool,
+    is_enabled: bool,
+    permissions: Vec<PolicyEntryInfo>,
+    pub(crate) quota: Quota,
+}
+
+/// The users of one broker, by name.
+pub(crate) fn user_settings(
+    users: Vec<UserInfo>,
+    acls: Vec<AclInfo>,
+) -> BTreeMap<String, UserSettings> {
+    let by_subject = acls.into_iter().map(|acl| (acl.subject, acl.policies));
+    let mut policies: BTreeMap<_, _> = by_subject.collect();
+    let is = |value: Option<String>, word| value.is_some_and(|v| v.eq_ignore_ascii_case(word));
+    let settings = |user: UserInfo| {
+        let own = policies.remove(&Some(format!("User:{}", user.username)));
+        let entries = own.into_iter().flatten().flat_map(|policy| policy.entries);
+        let settings = UserSettings {
+            is_super: is(user.user_type, "super"),
+            is_enabled: !is(user.user_status, "disable"),
+            permissions: entries.collect(),
+            quota: user.quota.unwrap_or_default(),
+        };
+        (user.username, settings)
+    };
+    users.into_iter().map(settings).collect()
+}
+
+/// A page of users or of quotas.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct AccessPage<T> {
+    #[serde(flatten)]
+    pub(crate) paged: Pagination,
+    pub(crate) rows: Vec<T>,
+    /// The number of broker groups.
+    pub(crate) broker_count: usize,
+    /// Brokers that serve everybody, so that users and their quotas have no effect there.
+    pub(crate) without_authentication: Vec<String>,
+    #[serde(flatten)]
+    pub(crate) missing: UnresponsiveBrokers,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct UserRow {
+    name: String,
+    #[serde(flatten)]
+    settings: UserSettings,
+    brokers: Vec<String>,
+}
+
+/// `tables`: the users of each broker, with its name.
+pub(crate) fn user_rows(
+    names: &[String],
+    tables: &[(&String, &BTreeMap<String, UserSettings>)],
+) -> Vec<UserRow> {
+    let mut rows: Vec<UserRow> = Vec::new();
+    for name in names {
+        for (broker, table) in tables {
+            let Some(settings) = table.get(name) else {
+                continue;
+            };
+            let is_same = |row: &&mut UserRow| row.name == *name && row.settings == *settings;
+            match rows.iter_mut().find(is_same) {
+                Some(row) => row.brokers.push((*broker).clone()),
+                None => rows.push(UserRow {
+                    name: name.clone(),
+                    settings: settings.clone(),
+                    brokers: vec![(*broker).clone()],
+                }),
+            }
+        }
+    }
+    rows
+}
+
+/// The quotas of one broker.
+pub(crate) struct BrokerQuotas<'a> {
+    pub(crate) broker: &'a str,
+    /// `user` or `topic`, the name, and the limits.
+    pub(crate) quotas: Vec<(&'static str, &'a str, Quota)>,
+    pub(crate) exhausted: &'a [ExhaustedQuota],
+}
+
+/// One limit.
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct QuotaRow {
+    name: String,
+    scope: &'static str,
+    quota: &'static str,
+    /// On each of the brokers.
+    limit: u64,
+    brokers: Vec<String>,
+    /// Brokers on which it has lately delayed or refused requests.
+    exhausted_on: Vec<String>,
+}
+
+/// The limits of the users and topics with these names.
+pub(crate) fn quota_rows(names: &[String], brokers: &[BrokerQuotas<'_>]) -> Vec<QuotaRow> {
+    let mut rows = BTreeMap::new();
+    for known in brokers {
+        for &(scope, name, quota) in &known.quotas {
+            let Some(position) = names.iter().position(|shown| shown == name) else {
+                continue;
+            };
+            for (kind, limit) in quota.limits() {
+                let row = rows.entry((position, scope, kind as u8, limit));
+                let row = row.or_insert_with(|| QuotaRow {
+                    name: name.to_owned(),
+                    scope,
+                    quota: kind.name(),
+                    limit: limit.get(),
+                    brokers: Vec::new(),
+                    exhausted_on: Vec::new(),
+                });
+                row.brokers.push(known.broker.to_owned());
+                let mut exhausted = known.exhausted.iter();
+                if exhausted.any(|e| e.scope == scope && e.name == name && e.quota == kind.name()) {
+                    row.exhausted_on.push(known.broker.to_owned());
+                }
+            }
+        }
+    }
+    rows.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use protocol::quota::QuotaKind;
+
+    use super::*;
+
+    #[test]
+    fn a_user_who_differs_between_brokers_has_a_row_for_each_form() {
+        let table = |status: &str| {
+            let user = UserInfo {
+                username: "clerk".to_owned(),
+                user_status: Some(status.to_owned()),
+                ..UserInfo::default()
+            };
+            user_settings(vec![user], Vec::new())
+        };
+        let (on, off) = (table("enable"), table("disable"));
+        let [a, b, c] = ["a", "b", "c"].map(str::to_owned);
+        let rows = user_rows(&["clerk".to_owned()], &[(&a, &on), (&b, &off), (&c, &on)]);
+        let seen = (rows.iter()).map(|row| (row.settings.is_enabled, row.brokers.concat()));
+        assert_eq!(
+            Vec::from_iter(seen),
+            [(true, "ac".to_owned()), (false, "b".to_owned())]
+        );
+    }
+
+    #[test]
+    fn only_the_limit_that_is_reached_is_exhausted() {
+        let quota = Quota::from_iter([(QuotaKind::MessagesIn, 5), (QuotaKind::BytesIn, 9)]);
+        let reached = [ExhaustedQuota {
+            scope: "topic".to_owned(),
+            name: "orders".to_owned(),
+            quota: QuotaKind::BytesIn.name().to_owned(),
+            limit: 9,
+        }];
+        let of = |broker, exhausted| BrokerQuotas {
+            broker,
+            quotas: vec![("topic", "orders", quota), ("user", "orders", quota)],
+            exhausted,
+        };
+        let rows = quota_rows(&["orders".to_owned()], &[of("a", &[]), of("b", &reached)]);
+        assert!(rows.iter().all(|row| row.brokers == ["a", "b"]));
+        let exhausted = rows.iter().map(|row| row.exhausted_on.concat());
+        assert_eq!(Vec::from_iter(exhausted), ["", "b", "", ""]);
+    }
+}

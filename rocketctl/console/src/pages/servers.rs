@@ -1,0 +1,148 @@
+//! The name servers, and one broker.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use protocol::controller::admin::GetMetaDataResponseHeader;
+use protocol::health::BrokerHealthReport;
+use serde::Serialize;
+
+use super::cluster::ClusterPageBrokerRow;
+use crate::cache::{CachedAdminResponse, NameServerReport};
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct NameServersPage {
+    pub(crate) name_servers: Vec<NameServerRow>,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct NameServerRow {
+    address: String,
+    answers: bool,
+    /// `None` while the response is on its way.
+    failure: Option<String>,
+    latency_ms: Option<u64>,
+    /// The number of registered brokers.
+    brokers: Option<usize>,
+    /// Addresses of brokers that only other name servers know.
+    missing_brokers: Vec<String>,
+    /// `leader` or `follower`; `None` without a controller.
+    controller_role: Option<&'static str>,
+}
+
+/// `controllers`: by the address of their name server.
+pub(crate) fn name_servers(
+    reports: &[(String, CachedAdminResponse<NameServerReport>)],
+    controllers: &BTreeMap<String, GetMetaDataResponseHeader>,
+) -> Vec<NameServerRow> {
+    let registered = |report: &NameServerReport| -> BTreeSet<String> {
+        let groups = report.cluster.broker_addr_table.values();
+        groups
+            .flat_map(|group| group.broker_addrs.values().cloned())
+            .collect()
+    };
+    let answered = reports.iter().filter_map(|(_, r)| r.value.as_deref());
+    let all: BTreeSet<String> = answered.flat_map(registered).collect();
+    let row = |(address, known): &(String, CachedAdminResponse<NameServerReport>)| {
+        let own = known.value.as_deref().map(registered);
+        let missing = own.iter().flat_map(|own| all.difference(own).cloned());
+        let role = |is_leader| if is_leader { "leader" } else { "follower" };
+        NameServerRow {
+            address: address.clone(),
+            answers: own.is_some(),
+            failure: known.failure.as_ref().map(ToString::to_string),
+            latency_ms: known.value.as_ref().map(|report| report.latency_ms),
+            brokers: own.as_ref().map(BTreeSet::len),
+            missing_brokers: missing.collect(),
+            controller_role: controllers.get(address).map(|c| role(c.is_leader)),
+        }
+    };
+    reports.iter().map(row).collect()
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct BrokerDetailPage {
+    pub(crate) cluster: String,
+    /// The name of its broker group.
+    pub(crate) name: String,
+    #[serde(flatten)]
+    pub(crate) broker: ClusterPageBrokerRow,
+    /// The other members of its group.
+    pub(crate) peers: Vec<ClusterPageBrokerRow>,
+    pub(crate) not_ready_reason: Option<String>,
+    pub(crate) health: Option<BrokerHealthReport>,
+    /// Without secrets; `None` if the broker has not told.
+    pub(crate) config: Option<BTreeMap<String, String>>,
+    pub(crate) statistics: Option<BTreeMap<String, String>>,
+}
+
+/// Hides the values of keys that may hold a secret. Apache's brokers send them in clear text.
+pub(crate) fn redact(config: &mut BTreeMap<String, String>) {
+    const SECRET_WORDS: [&str; 8] = [
+        "password",
+        "secret",
+        "credential",
+        "token",
+        "accesskey",
+        "privatekey",
+        "authenticationuser",
+        "exporterheader",
+    ];
+    for (key, value) in config {
+        let key = key.to_lowercase();
+        if !value.is_empty() && SECRET_WORDS.iter().any(|word| key.contains(word)) {
+            "******".clone_into(value);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn secrets_of_apaches_brokers_are_hidden() {
+        let keys = [
+            "initAuthenticationUser",
+            "innerClientAuthenticationCredentials",
+            "metricsGrpcExporterHeader",
+            "objectStoreSecretKey",
+            "authenticationEnabled",
+        ];
+        let mut config = BTreeMap::from(keys.map(|key| (key.to_owned(), "plain".to_owned())));
+        redact(&mut config);
+        config.retain(|_, value| value == "plain");
+        assert_eq!(Vec::from_iter(config.keys()), ["authenticationEnabled"]);
+    }
+
+    #[test]
+    fn a_name_server_that_lacks_a_broker_is_not_one_that_is_silent() {
+        let report = |brokers: &str| {
+            let table = format!(r#"{{"brokerAddrTable": {{"a": {{"brokerAddrs": {brokers}}}}}}}"#);
+            let report = NameServerReport {
+                cluster: serde_json::from_str(&table).unwrap(),
+                ..NameServerReport::default()
+            };
+            CachedAdminResponse {
+                value: Some(Arc::new(report)),
+                ..CachedAdminResponse::default()
+            }
+        };
+        let reports = [
+            ("n0".to_owned(), report(r#"{"0": "m:1", "1": "s:1"}"#)),
+            ("n1".to_owned(), report(r#"{"0": "m:1"}"#)),
+            ("n2".to_owned(), CachedAdminResponse::default()),
+        ];
+        let rows = name_servers(&reports, &BTreeMap::new());
+        let seen = rows.iter().map(|r| (r.brokers, r.missing_brokers.concat()));
+        let expected = [(Some(2), ""), (Some(1), "s:1"), (None, "")];
+        assert_eq!(
+            Vec::from_iter(seen),
+            expected.map(|(count, missing)| (count, missing.to_owned()))
+        );
+    }
+}

@@ -1,0 +1,99 @@
+//! The pages about users and quotas.
+
+use std::collections::BTreeSet;
+
+use axum::response::Response;
+use futures::future::{join, join_all, join4};
+
+use super::request_context::{ConsolePageError, ConsoleRequestContext};
+use crate::cache::{AdminResponseCacheReader, missing_brokers};
+use crate::pages::access::{self, AccessPage, BrokerQuotas};
+
+/// The name of a master, if it says that it checks no users.
+async fn if_open(
+    cache: &AdminResponseCacheReader,
+    (broker, address): &(String, String),
+) -> Option<String> {
+    let config = cache.broker_config(address).await.value?;
+    let is_on = |key: &str| config.get(key).is_some_and(|value| value == "true");
+    (!is_on("authenticationEnabled") && !is_on("aclEnable")).then(|| broker.clone())
+}
+
+pub(super) async fn users(visit: ConsoleRequestContext) -> Response {
+    let cache = visit.cluster.reader();
+    let masters = match cache.masters().await {
+        Ok(masters) => masters,
+        Err(why) => return ConsolePageError::offline(why).show(&visit),
+    };
+    let asked = (masters.iter()).map(|master| {
+        join(
+            cache.users(&master.1, masters.len()),
+            if_open(&cache, master),
+        )
+    });
+    let (known, open): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().unzip();
+    let by_broker = || masters.iter().map(|(broker, _)| broker).zip(&known);
+    let tables: Vec<_> = by_broker()
+        .filter_map(|(broker, known)| Some((broker, known.value.as_deref()?)))
+        .collect();
+    let names: BTreeSet<&String> = tables.iter().flat_map(|(_, users)| users.keys()).collect();
+    let paged = visit.paginate(names.into_iter().cloned());
+    let page = AccessPage {
+        rows: access::user_rows(&paged.names, &tables),
+        paged,
+        broker_count: masters.len(),
+        without_authentication: open.into_iter().flatten().collect(),
+        missing: missing_brokers(by_broker()),
+    };
+    visit.show("users.html", &page)
+}
+
+pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
+    let cache = visit.cluster.reader();
+    let masters = match cache.masters().await {
+        Ok(masters) => masters,
+        Err(why) => return ConsolePageError::offline(why).show(&visit),
+    };
+    let count = masters.len();
+    let asked = masters.iter().map(|master| {
+        join4(
+            cache.users(&master.1, count),
+            cache.topic_quotas(&master.1, count),
+            cache.report(&master.1, count),
+            if_open(&cache, master),
+        )
+    });
+    let known = join_all(asked).await;
+    let mut missing = admin::UnresponsiveBrokers::default();
+    let (mut brokers, mut without_authentication) = (Vec::new(), Vec::new());
+    for ((broker, _), (users, topics, report, open)) in masters.iter().zip(&known) {
+        if users.value.is_none() || topics.value.is_none() {
+            missing.add(broker, users.is_refused() || topics.is_refused());
+        }
+        let of_users = users.value.as_deref().into_iter().flatten();
+        let mut quotas: Vec<_> = of_users
+            .map(|(name, user)| ("user", name.as_str(), user.quota))
+            .filter(|(_, _, quota)| !quota.is_empty())
+            .collect();
+        without_authentication.extend(open.clone().filter(|_| !quotas.is_empty()));
+        let of_topics = topics.value.iter().flat_map(|topics| &topics.1);
+        quotas.extend(of_topics.map(|(name, quota)| ("topic", name.as_str(), *quota)));
+        let health = (report.value.as_ref()).and_then(|report| report.runtime.health.as_ref());
+        brokers.push(BrokerQuotas {
+            broker,
+            quotas,
+            exhausted: health.map_or(&[], |health| &health.exhausted_quotas),
+        });
+    }
+    let quotas = brokers.iter().flat_map(|broker| &broker.quotas);
+    let names: BTreeSet<&str> = quotas.map(|(_, name, _)| *name).collect();
+    let paged = visit.paginate(names.into_iter().map(str::to_owned));
+    let page = AccessPage {
+        rows: access::quota_rows(&paged.names, &brokers),
+        paged,
+        broker_count: count,
+        without_authentication,
+        missing,
+    };
+    visit.show("quotas.html", &page)
+}

@@ -1,0 +1,177 @@
+//! The kinds of findings, with their sentences.
+
+use serde::Serialize;
+
+/// How much a finding matters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Severity {
+    /// The cluster serves its clients, but somebody should look at it.
+    Warning,
+    /// Sends fail, or messages cannot be read.
+    Critical,
+}
+
+/// What all findings with one [`Reason`] have in common. The texts are also the keys of their
+/// translations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ReasonDescription {
+    /// How much it matters.
+    pub severity: Severity,
+    /// The Prometheus alert of the chart for the same state.
+    pub alert: Option<&'static str>,
+    /// What is expected and what is there. Each `{}` stands for the next of [`Finding::values`].
+    pub template: &'static str,
+    /// What that means for senders and consumers.
+    pub impact: &'static str,
+    /// What to do.
+    pub remedy: &'static str,
+}
+
+macro_rules! reasons {
+    ($($name:ident: $severity:ident, $alert:expr, $template:literal, $impact:literal, $remedy:literal;)*) => {
+        /// The kind of a finding. Its name is stable, for scripts.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+        pub enum Reason {
+            $(#[doc = $template] $name,)*
+        }
+
+        impl Reason {
+            /// All reasons.
+            pub const ALL: &[Self] = &[$(Self::$name,)*];
+
+            /// Its severity, alert and sentences.
+            pub fn description(self) -> ReasonDescription {
+                match self {
+                    $(Self::$name => ReasonDescription {
+                        severity: Severity::$severity,
+                        alert: $alert,
+                        template: $template,
+                        impact: $impact,
+                        remedy: $remedy,
+                    },)*
+                }
+            }
+        }
+    };
+}
+
+reasons! {
+    NoNameServer: Critical, Some("RocketMQDown"),
+        "No name server answers.",
+        "New clients find no broker. Running clients keep the routes that they have.",
+        "Check the addresses of the name servers, and start them.";
+    NoBroker: Critical, None,
+        "No broker is registered.",
+        "Nobody can send or consume.",
+        "Start the brokers, and check their namesrvAddr.";
+    BrokerGroupMissing: Critical, Some("RocketMQBrokerGroupMissing"),
+        "No broker of {} is registered any more.",
+        "Its messages cannot be consumed, and topics that only it has take no sends.",
+        "Start its brokers. If it was removed on purpose, run mqadmin wipeWritePerm -b with its name.";
+    NoMaster: Critical, Some("RocketMQNoMaster"),
+        "{} has no master that responds.",
+        "Sends to this group fail. Consumers may still read from its slaves.",
+        "Start or restart the master. A group with elections gets a new one within seconds.";
+    CannotElectMaster: Critical, Some("RocketMQCannotElectMaster"),
+        "{} has no master: {}.",
+        "Sends to this group fail.",
+        "Start the missing members. rocketctl cluster failover shows what each one has.";
+    NoMajority: Critical, Some("RocketMQNoMaster"),
+        "{} has no majority: it needs {} of its {} brokers and has {}.",
+        "It elects no leader, so sends to this group fail.",
+        "Start the missing brokers.";
+    NoSlaveInSync: Critical, Some("RocketMQTooFewReplicas"),
+        "{} has no slave in sync.",
+        "Sends to this group are not acknowledged.",
+        "Start or restart the slave, and check its connection to the master.";
+    TooFewReplicas: Critical, Some("RocketMQTooFewReplicas"),
+        "{} needs {} replicas in sync and has {}.",
+        "Sends to this group are not acknowledged.",
+        "Start or restart the missing brokers, and check their connection to the master.";
+    StoreNotWritable: Critical, Some("RocketMQRefusesMessages"),
+        "The broker {} of {} stores no messages: {}.",
+        "Sends to this broker fail, and as a slave it copies nothing.",
+        "Enlarge the volume or shorten the retention. After a disk error, repair the disk and restart the broker.";
+    NameServerDown: Warning, Some("RocketMQDown"),
+        "The name server {} does not respond.",
+        "Clients use the other name servers, some of them after a timeout.",
+        "Start or restart it.";
+    BrokerDown: Warning, Some("RocketMQDown"),
+        "The broker {} of {} is registered, but does not respond.",
+        "Requests to it time out until the name servers remove it.",
+        "Restart it, or check the network.";
+    UnderReplicated: Warning, Some("RocketMQReplicaNotInSync"),
+        "{} should have {} replicas in sync and has {}.",
+        "Sends succeed, but one more failure can stop them or lose messages.",
+        "Start or restart the missing brokers. One that is catching up only needs time.";
+    NoController: Warning, Some("RocketMQControllerNoLeader"),
+        "{} does not reach its controller.",
+        "No slave is promoted if the master fails.",
+        "Start a majority of the name servers.";
+    NotRegistered: Warning, Some("RocketMQNotRegistered"),
+        "The broker {} of {} is registered with {} of its {} name servers.",
+        "Clients that ask another name server do not find it.",
+        "Check the broker's namesrvAddr and its log.";
+    DiskNearlyFull: Warning, Some("RocketMQDiskNearlyFull"),
+        "The disk of the broker {} of {} is {} % full.",
+        "By default it deletes unexpired messages at 85 %, and refuses sends at 90 %.",
+        "Enlarge the volume or shorten the retention.";
+    SendsFailing: Warning, Some("RocketMQSendsFail"),
+        "{} has answered sends with {} in the last half minute.",
+        "Producers have retried these messages, or have reported errors.",
+        "Read the broker's log, and check its disk and its slaves.";
+    QuotaExhausted: Warning, Some("RocketMQQuotaReached"),
+        "The {} {} is at its quota of {} {} on {}.",
+        "Its clients are slowed down or refused.",
+        "Raise the quota with rocketctl quota set, or reduce the load.";
+    BackupFailing: Warning, Some("RocketMQBackupAttemptsFail"),
+        "The broker {} of {} is not backed up: {}.",
+        "A restore would lack all messages since the last backup.",
+        "Check the bucket, its credentials and the network.";
+    ConsumerFallingBehind: Warning, Some("RocketMQBacklogGrows"),
+        "The consumer group {} is slower than its producers: its lag is {} and grows.",
+        "Messages wait longer and longer, and may expire before they are consumed.",
+        "Add consumers or make them faster. rocketctl consumer describe has the diagnosis.";
+    ConsumerFailing: Warning, Some("RocketMQDeadLetters"),
+        "The consumer group {} fails to consume messages.",
+        "They are retried, and become dead letters after too many failures.",
+        "Fix the consumer, then send its dead letters again with rocketctl dead-letter resend.";
+    BrokerStateUnknown: Warning, None,
+        "The broker {} of {} refuses to report its state: {}.",
+        "Its problems are missing here.",
+        "Use the credentials of a user who may read the cluster.";
+}
+
+/// One difference between what is expected and what is there.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Finding {
+    /// Its kind.
+    pub reason: Reason,
+    /// The template with its values.
+    pub message: String,
+    /// The names and numbers in the message.
+    pub values: Vec<String>,
+    /// What follows from the reason.
+    #[serde(flatten)]
+    pub description: ReasonDescription,
+}
+
+impl Finding {
+    pub(crate) fn new(reason: Reason, values: &[&dyn ToString]) -> Self {
+        let description = reason.description();
+        debug_assert_eq!(description.template.matches("{}").count(), values.len());
+        let values = Vec::from_iter(values.iter().map(|value| value.to_string()));
+        let filled = (description.template.split("{}"))
+            .zip(values.iter().map(String::as_str).chain([""]))
+            .flat_map(|(text, value)| [text, value]);
+        Self {
+            reason,
+            message: filled.collect(),
+            values,
+            description,
+        }
+    }
+}

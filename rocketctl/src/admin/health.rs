@@ -1,0 +1,73 @@
+//! `rocketctl health`: the findings of the health model, and an exit code for scripts.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::Args;
+use health::{ClusterHealth, Severity};
+
+use crate::output::{Colour, OutputFormat, coloured, sanitize};
+use crate::time_args::duration;
+
+#[derive(Args, Debug)]
+#[command(
+    after_long_help = "Exit code: 0 if healthy, 1 with warnings, 2 if something is critical."
+)]
+pub(crate) struct HealthArgs {
+    /// How long to watch consumer groups that have a lag, at most
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "25s")]
+    sample: Duration,
+    /// The format of the output
+    #[arg(short, long, value_enum, default_value_t)]
+    output: OutputFormat,
+}
+
+/// Returns the exit code.
+pub(crate) async fn run(name_servers: &str, args: &HealthArgs) -> Result<i32> {
+    let health = console::check_health(crate::client::admin(name_servers), args.sample).await;
+    args.output.show(&health, || print(&health))?;
+    anyhow::ensure!(
+        health.is_complete || health.severity.is_some(),
+        "not all servers could be asked in time"
+    );
+    // As the plugins of Nagios do.
+    Ok(match health.severity {
+        None => 0,
+        Some(Severity::Warning) => 1,
+        Some(Severity::Critical) => 2,
+    })
+}
+
+fn label(severity: Option<Severity>) -> String {
+    match severity {
+        None => coloured("Healthy", Colour::Green),
+        Some(Severity::Warning) => coloured("Warning", Colour::Yellow),
+        Some(Severity::Critical) => coloured("Critical", Colour::Red),
+    }
+}
+
+fn print(health: &ClusterHealth) {
+    let (name_servers, brokers) = (health.name_servers, health.brokers);
+    say!("Status:        {}", label(health.severity));
+    say!(
+        "Name servers:  {} of {} online",
+        name_servers.online,
+        name_servers.expected
+    );
+    say!(
+        "Brokers:       {} of {} online",
+        brokers.online,
+        brokers.expected
+    );
+    for finding in &health.findings {
+        let description = &finding.description;
+        say!();
+        say!(
+            "{}: {}",
+            label(Some(description.severity)),
+            sanitize(&finding.message)
+        );
+        say!("  Impact: {}", description.impact);
+        say!("  Remedy: {}", description.remedy);
+    }
+}
