@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use bench::load::{self, BenchLoadReport, BenchWorkload, BenchWorkloadKind};
 use bench::process;
 use clap::{Args, Subcommand};
+use protocol::wording::plural;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum BenchCommand {
@@ -164,15 +165,19 @@ pub(crate) fn run(command: &BenchCommand, local_broker: Option<String>) -> Resul
     ensure!(
         report.failures == 0,
         "{} failed",
-        protocol::wording::plural(report.failures, "request")
+        plural(report.failures, "request")
     );
     Ok(())
 }
 
 fn print_report(r: &BenchLoadReport) {
     println!(
-        "{:>6} connections × {} in flight, {:.1} s: {} messages, {} failures",
-        r.connections, r.window, r.seconds, r.messages, r.failures
+        "{:>18} × {} in flight, {:.1} s: {}, {}",
+        plural(r.connections, "connection"),
+        r.window,
+        r.seconds,
+        plural(r.messages, "message"),
+        plural(r.failures, "failure")
     );
     println!("{:>14.0} messages/s", r.messages_per_second);
     println!(

@@ -531,6 +531,7 @@ async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, ends: bool) -> R
     let mut failed: BTreeSet<MessageQueue> = BTreeSet::new();
     let mut rebalance = tokio::time::interval(REBALANCE);
     let mut seen = 0;
+    let mut has_explained_wait = false;
     loop {
         tokio::select! {
             _ = rebalance.tick() => {
@@ -539,6 +540,10 @@ async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, ends: bool) -> R
                     Err(e) if is_forbidden(&e) => return Err(forbidden(&args.topic, e)),
                     Err(e) if readers.is_empty() && seen == 0 && ends => return Err(e),
                     Err(e) => {
+                        if readers.is_empty() && !has_explained_wait {
+                            has_explained_wait = true;
+                            explain_wait(&consumer.admin, &e).await;
+                        }
                         tracing::debug!("{e:#}");
                         continue;
                     }
@@ -593,6 +598,16 @@ async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, ends: bool) -> R
             }
             return Ok(());
         }
+    }
+}
+
+async fn explain_wait(admin: &AdminClient, error: &anyhow::Error) {
+    match admin.cluster_info().await {
+        // Every topic seems to be missing then.
+        Ok(known) if known.broker_addr_table.is_empty() => {
+            eprintln!("waiting: no broker is registered");
+        }
+        _ => eprintln!("waiting: {error:#}"),
     }
 }
 

@@ -116,6 +116,13 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
                 .await?
             {
                 let mut stats = admin.broker_runtime_info(&address).await?.raw_table;
+                // With one disk, this long key only repeats `commitLogDiskRatio`.
+                let is_of_disk = |key: &str| key.starts_with("commitLogDiskRatio_");
+                if args.output == OutputFormat::Table
+                    && stats.keys().filter(|key| is_of_disk(key)).count() == 1
+                {
+                    stats.retain(|key, _| !is_of_disk(key));
+                }
                 // Other brokers refuse the request.
                 if let Ok(status) = admin.failover_status(&address).await {
                     stats.extend(failover::member_values(&status));

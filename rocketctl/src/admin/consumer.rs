@@ -317,8 +317,8 @@ async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArg
             "TOPIC",
             "BROKER",
             "QUEUE",
-            "BROKER OFFSET",
             "CONSUMER OFFSET",
+            "BROKER OFFSET",
             "LAG",
             "LAST MESSAGE",
         ]);
@@ -327,8 +327,8 @@ async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArg
                 queue.topic.clone(),
                 queue.broker_name.clone(),
                 queue.queue_id.to_string(),
-                o.broker_offset.to_string(),
                 o.consumer_offset.to_string(),
+                o.broker_offset.to_string(),
                 (o.broker_offset - o.consumer_offset).to_string(),
                 time(o.last_timestamp),
             ]);
@@ -355,10 +355,7 @@ async fn show_all_groups(admin: &AdminClient, output: OutputFormat) -> Result<()
 fn print_groups(groups: &[ConsumerGroupSummary]) {
     let mut table = TextTable::new(["GROUP", "MEMBERS", "CONSUMED/S", "LAG"]);
     for row in groups {
-        let members = match row.members {
-            0 => "OFFLINE".to_owned(),
-            count => count.to_string(),
-        };
+        let members = row.members.to_string();
         let rate = or_dash(row.consumed_per_second.map(|rate| format!("{rate:.1}")));
         table.row([row.group.clone(), members, rate, row.lag.to_string()]);
     }

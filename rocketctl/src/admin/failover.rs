@@ -315,7 +315,7 @@ pub(crate) fn member_values(
         ("failoverEpoch", state.map(|state| state.epoch.to_string())),
         (
             "failoverMaster",
-            state.map(|state| state.master.to_string()),
+            state.map(|state| table_name(state, state.master)),
         ),
         ("failoverInSyncSet", state.map(in_sync_text)),
         ("failoverLastElection", state.map(election_text)),
@@ -328,10 +328,9 @@ pub(crate) fn member_values(
     (values.into_iter()).filter_map(|(key, value)| Some((key.to_owned(), value?)))
 }
 
-/// The in-sync set as `1,2`.
+/// The names in the in-sync set, separated by commas.
 fn in_sync_text(state: &ControllerBrokerGroupState) -> String {
-    let ids: Vec<_> = state.in_sync.iter().map(ToString::to_string).collect();
-    ids.join(",")
+    Vec::from_iter(state.in_sync.iter().map(|id| table_name(state, *id))).join(",")
 }
 
 fn election_text(state: &ControllerBrokerGroupState) -> String {
@@ -412,9 +411,7 @@ fn groups_text(groups: &[BrokerGroupFailoverStatus]) -> String {
             name.clone(),
             epoch,
             master,
-            of(|state| {
-                Vec::from_iter(state.in_sync.iter().map(|id| table_name(state, *id))).join(",")
-            }),
+            of(in_sync_text),
             of(election_text),
         ]);
     }

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
-use health::{ClusterHealth, Severity};
+use health::{ClusterHealth, Finding, Severity};
 
+use crate::client::{admin, local_pod_at};
 use crate::output::{Colour, OutputFormat, coloured, sanitize};
 use crate::time_args::duration;
 
@@ -24,7 +25,7 @@ pub(crate) struct HealthArgs {
 
 /// Returns the exit code.
 pub(crate) async fn run(name_servers: &str, args: &HealthArgs) -> Result<i32> {
-    let health = console::check_health(crate::client::admin(name_servers), args.sample).await;
+    let health = console::check_health(admin(name_servers), args.sample).await;
     args.output.show(&health, || print(&health))?;
     anyhow::ensure!(
         health.is_complete || health.severity.is_some(),
@@ -46,6 +47,18 @@ fn label(severity: Option<Severity>) -> String {
     }
 }
 
+/// The message, with the names that `status` shows instead of the addresses of local pods.
+fn with_pod_names(finding: &Finding) -> String {
+    let addresses = finding.values.iter().filter(|value| value.contains(':'));
+    addresses.fold(
+        finding.message.clone(),
+        |message, address| match local_pod_at(address) {
+            Some(pod) => message.replace(address, &pod),
+            None => message,
+        },
+    )
+}
+
 fn print(health: &ClusterHealth) {
     let (name_servers, brokers) = (health.name_servers, health.brokers);
     say!("Status:        {}", label(health.severity));
@@ -65,7 +78,7 @@ fn print(health: &ClusterHealth) {
         say!(
             "{}: {}",
             label(Some(description.severity)),
-            sanitize(&finding.message)
+            sanitize(&with_pod_names(finding))
         );
         say!("  Impact: {}", description.impact);
         say!("  Remedy: {}", description.remedy);

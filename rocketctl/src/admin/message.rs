@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use protocol::message::MessageId;
 use serde_json::{Value, json};
 
-use crate::client::admin;
+use crate::client::{admin, local_pod_at};
 use crate::message::shown_body;
 use crate::output::{OutputFormat, TextTable, or_dash, sanitize, time};
 
@@ -89,11 +89,16 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
                 .await?;
             let values: Vec<Value> = found.iter().map(value).collect();
             args.output.show(&values, || {
-                let mut table = TextTable::new(["ID", "QUEUE", "OFFSET", "STORED", "BODY"]);
+                let mut table =
+                    TextTable::new(["ID", "BROKER", "QUEUE", "OFFSET", "STORED", "BODY"]);
                 for m in &found {
                     let unique = m.properties.get("UNIQ_KEY").unwrap_or(&m.msg_id).clone();
+                    let host = m.store_host.to_string();
+                    let group = (route.broker_datas.iter())
+                        .find(|group| group.broker_addrs.values().any(|at| *at == host));
                     table.row([
                         unique,
+                        group.map_or(host, |group| group.broker_name.clone()),
                         m.queue_id.to_string(),
                         m.queue_offset.to_string(),
                         time(m.store_timestamp),
@@ -141,6 +146,8 @@ fn print_consumption(groups: &[MessageConsumption]) {
 
 fn print(m: &MessageExt) {
     let property = |name: &str| m.properties.get(name).cloned().unwrap_or_default();
+    let host = m.store_host.to_string();
+    let broker = local_pod_at(&host).unwrap_or(host);
     let rows = [
         ("Id:", m.unique_id().to_owned()),
         ("Offset id:", m.msg_id.clone()),
@@ -157,7 +164,7 @@ fn print(m: &MessageExt) {
         ),
         (
             "Stored:",
-            format!("{} on {}", time(m.store_timestamp), m.store_host),
+            format!("{} on {broker}", time(m.store_timestamp)),
         ),
         ("Properties:", json!(m.properties).to_string()),
         ("Body:", shown_body(m, usize::MAX)),

@@ -54,6 +54,7 @@ pub(crate) struct QuotaUserOrTopicArgs {
 }
 
 #[derive(Args, Debug)]
+#[command(override_usage = "rocketctl quota set [OPTIONS] <SCOPE> <NAME>")]
 pub(crate) struct QuotaSetArgs {
     #[command(flatten)]
     owner: QuotaUserOrTopicArgs,

@@ -32,8 +32,8 @@ use crate::state::{
 
 /// Interval in which the state file of another process is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// After this time, the output says why a pod is still waiting.
-const EXPLAIN_WAIT_AFTER: Duration = Duration::from_secs(1);
+/// After this time, the output says why a pod is still waiting. A first election is over sooner.
+const EXPLAIN_WAIT_AFTER: Duration = Duration::from_secs(4);
 /// `down` gives up after this time plus the pods' own grace periods.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -108,6 +108,7 @@ pub(crate) struct LocalPodLogsArgs {
 pub(crate) fn up(root: &LocalClustersRootDir, args: &LocalClusterUpArgs) -> Result<()> {
     let files = ManifestFiles::read(&args.files)?;
     // The supervisor gets the complete manifest.
+    let has_cluster = files.has_cluster();
     let text = if args.supervise {
         files.text
     } else {
@@ -127,7 +128,10 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &LocalClusterUpArgs) -> Resu
         )
     })?;
     if !args.supervise {
-        for warning in &manifest.warnings {
+        // Those of the running cluster are not about these files.
+        let known = old.as_ref().filter(|_| !has_cluster);
+        let is_new = |warning: &&String| known.is_none_or(|old| !old.warnings.contains(warning));
+        for warning in manifest.warnings.iter().filter(is_new) {
             eprintln!("warning: {}: {warning}", label.display());
         }
     }
@@ -196,8 +200,9 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &LocalClusterUpArgs) -> Resu
         }
     }))?;
     if !args.supervise {
+        // That command may be what has stopped it.
         say!(
-            "{} is stopped; its data stays in {}",
+            "{} is stopped; its data stays in {} until `rocketctl down --delete-data`",
             directory.title(),
             directory.path.display()
         );
@@ -254,7 +259,32 @@ fn update(
             state.supervisor_pid
         )
     })?;
-    wait_until_ready(directory, None, Some(&state), args.timeout)
+    wait_until_ready(directory, None, Some(&state), args.timeout)?;
+    print_applied_objects(new, old);
+    Ok(())
+}
+
+/// One line for each topic, consumer group and user that is new or has changed.
+fn print_applied_objects(new: &ClusterManifest, old: Option<&ClusterManifest>) {
+    let has_users = new.cluster.security.authentication.is_some();
+    let new = &new.topics_groups_and_users;
+    let old = old.map(|old| &old.topics_groups_and_users);
+    let users = if has_users { &new.users[..] } else { &[] };
+    for (noun, objects, before) in [
+        ("topic", &new.topics[..], old.map(|old| &old.topics)),
+        (
+            "consumer group",
+            &new.groups[..],
+            old.map(|old| &old.groups),
+        ),
+        ("user", users, old.map(|old| &old.users)),
+    ] {
+        for object in objects {
+            if before.is_none_or(|before| !before.contains(object)) {
+                say!("saved the {noun} {}", object.name);
+            }
+        }
+    }
 }
 
 fn detach(
@@ -576,6 +606,8 @@ struct LocalPodProgressPrinter {
     last_printed: BTreeMap<String, LocalPodStatusSummary>,
     last_summarized_revision: u64,
     last_printed_scale_in_reason: Option<String>,
+    /// Those that the user has seen.
+    client_settings: Option<String>,
 }
 
 #[derive(Default)]
@@ -606,6 +638,7 @@ impl LocalPodProgressPrinter {
             last_printed: BTreeMap::new(),
             last_summarized_revision: 0,
             last_printed_scale_in_reason: None,
+            client_settings: None,
         }
     }
 
@@ -614,6 +647,9 @@ impl LocalPodProgressPrinter {
         let mut progress = Self::new(Instant::now(), false);
         progress.detached = true;
         progress.last_summarized_revision = state.revision;
+        if state.phase == LocalClusterPhase::Running {
+            progress.client_settings = Some(client_settings(state));
+        }
         for pod in &state.pods {
             progress
                 .last_printed
@@ -694,55 +730,25 @@ impl LocalPodProgressPrinter {
         let _ = std::io::stdout().flush();
     }
 
-    fn print_summary(&self, state: &LocalClusterState) {
-        tell!(
-            "{} is ready after {}\n",
-            state.name,
-            format_duration(self.started.elapsed())
-        );
-        let list = state.name_servers.join(";");
-        if let Err(e) = cluster::print_list(&list) {
+    /// After a change, the brokers and the settings of clients are shown only if these differ.
+    fn print_summary(&mut self, state: &LocalClusterState) {
+        let settings = client_settings(state);
+        let before = self.client_settings.replace(settings.clone());
+        match &before {
+            Some(_) => tell!("{} is ready", state.name),
+            None => {
+                let took = format_duration(self.started.elapsed());
+                tell!("{} is ready after {took}", state.name);
+            }
+        }
+        if before.as_ref() == Some(&settings) {
+            return;
+        }
+        tell!();
+        if let Err(e) = cluster::print_list(&state.name_servers.join(";")) {
             eprintln!("the cluster cannot be listed: {e:#}");
         }
-        tell!("\nClients");
-        tell!("  Java     producer.setNamesrvAddr(\"{list}\");");
-        let quoted: Vec<String> = state
-            .name_servers
-            .iter()
-            .map(|a| format!("\"{a}\""))
-            .collect();
-        tell!(
-            "  Go       producer.WithNsResolver(primitive.NewPassthroughResolver([]string{{{}}}))",
-            quoted.join(", ")
-        );
-        let grpc: Vec<&str> = state
-            .pods
-            .iter()
-            .filter_map(|pod| pod.grpc.as_deref())
-            .collect();
-        if let Some(first) = grpc.first() {
-            let all = grpc.join(";");
-            tell!("  gRPC     Java: ClientConfiguration.newBuilder().setEndpoints(\"{all}\")");
-            tell!(
-                "           Go: &rmq.Config{{Endpoint: \"{first}\"}}\n           Python: ClientConfiguration(\"{first}\", Credentials())\n           Node: {{endpoints: \"{first}\"}}"
-            );
-        }
-        tell!("  mqadmin  mqadmin clusterList -n '{list}'");
-        if let Some((user, password)) = state.access.initial_user() {
-            tell!(
-                "  sign in  as {user}, with the password in {}",
-                password.display()
-            );
-        }
-        if let Some(authority) = state.access.ca_path() {
-            tell!(
-                "  TLS      the servers' authority is {}",
-                authority.display()
-            );
-        }
-        tell!(
-            "  here     rocketctl send --topic hello --body world && rocketctl consume --topic hello --from-first --count 1"
-        );
+        tell!("\nClients\n{settings}");
         tell!("\nData and logs in {}", state.data_dir.display());
         if self.detached {
             tell!("`rocketctl down` stops it; the data stays");
@@ -750,6 +756,43 @@ impl LocalPodProgressPrinter {
             tell!("Ctrl-C stops it; the data stays");
         }
     }
+}
+
+/// How each kind of client connects, as indented lines.
+fn client_settings(state: &LocalClusterState) -> String {
+    let list = state.name_servers.join(";");
+    let quoted = Vec::from_iter(state.name_servers.iter().map(|a| format!("\"{a}\""))).join(", ");
+    let mut lines = vec![
+        format!("  Java     producer.setNamesrvAddr(\"{list}\");"),
+        format!(
+            "  Go       producer.WithNsResolver(primitive.NewPassthroughResolver([]string{{{quoted}}}))"
+        ),
+    ];
+    let grpc = Vec::from_iter(state.pods.iter().filter_map(|pod| pod.grpc.as_deref()));
+    if let Some(first) = grpc.first() {
+        let all = grpc.join(";");
+        lines.extend([
+            format!("  gRPC     Java: ClientConfiguration.newBuilder().setEndpoints(\"{all}\")"),
+            format!("           Go: &rmq.Config{{Endpoint: \"{first}\"}}"),
+            format!("           Python: ClientConfiguration(\"{first}\", Credentials())"),
+            format!("           Node: {{endpoints: \"{first}\"}}"),
+        ]);
+    }
+    lines.push(format!("  mqadmin  mqadmin clusterList -n '{list}'"));
+    if let Some((user, password)) = state.access.initial_user() {
+        lines.push(format!(
+            "  sign in  as {user}, with the password in {}",
+            password.display()
+        ));
+    }
+    if let Some(authority) = state.access.ca_path() {
+        lines.push(format!(
+            "  TLS      the servers' authority is {}",
+            authority.display()
+        ));
+    }
+    lines.push("  here     rocketctl send --topic hello --body world && rocketctl consume --topic hello --from-first --count 1".to_owned());
+    lines.join("\n")
 }
 
 pub(crate) fn logs(root: &LocalClustersRootDir, args: &LocalPodLogsArgs) -> Result<()> {

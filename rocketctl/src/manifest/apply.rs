@@ -38,9 +38,13 @@ impl ManifestFiles {
         })
     }
 
+    pub(crate) fn has_cluster(&self) -> bool {
+        self.objects.iter().any(is_cluster)
+    }
+
     /// The whole manifest of the cluster to which the files belong.
     pub(crate) fn complete(&self, root: &LocalClustersRootDir) -> Result<String> {
-        let has_cluster = self.objects.iter().any(is_cluster);
+        let has_cluster = self.has_cluster();
         let directory = if has_cluster {
             let cluster = check(&self.label, &self.text, None)?.cluster;
             root.cluster(&cluster.namespace, &cluster.name)
@@ -83,7 +87,7 @@ impl ManifestFiles {
         let (base, added) = stored.split_once(ADDED).unwrap_or((stored, ""));
         let mut added = objects(added)?;
         added.retain(is_kept);
-        let base = if self.objects.iter().any(is_cluster) {
+        let base = if self.has_cluster() {
             self.text.clone()
         } else {
             added.extend(self.objects.iter().filter(|o| is_applied(o)).cloned());

@@ -167,7 +167,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     };
     if found.next().is_some() {
         return Err(ManifestProblems::one(
-            "it contains more than one RocketCluster; `rocketctl up` starts one at a time",
+            "there is more than one RocketCluster; `rocketctl up` starts one at a time",
         ));
     }
     let wanted = format!("{}/{}", api::GROUP, api::VERSION);

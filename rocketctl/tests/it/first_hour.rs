@@ -83,7 +83,7 @@ fn the_commands_of_the_readme_work_in_their_order() {
         }
     }
     assert_eq!(output.matches("first message").count(), 3, "{output}");
-    assert_has(&output, "demo-broker-0-2 is the leader");
+    assert_has(&output, "is the leader of broker-0 in term");
     assert_has(&f.ok(&["status"]), "no local cluster");
 
     // The cluster at the top can follow any example.
@@ -112,7 +112,11 @@ fn files_without_a_cluster_are_applied_to_the_one_that_runs() {
     };
     let objects = object("RocketTopic", "orders", "queues: 12") + &object("RocketUser", "shop", "");
     std::fs::write(&more, objects).unwrap();
-    f.ok(&["up", "-f", more.to_str().unwrap()]);
+    let applied = f.ok(&["up", "-f", more.to_str().unwrap()]);
+    assert!(
+        cells(&applied).ends_with("demo is ready saved the topic orders saved the user shop"),
+        "{applied}"
+    );
     eventually_blocking("more queues", || {
         cells(&f.ok(&words("topic list"))).contains("orders 12 rw")
     });
@@ -121,7 +125,9 @@ fn files_without_a_cluster_are_applied_to_the_one_that_runs() {
     f.up(&cluster, &[]);
     assert_has(&f.ok(&words("user list")), "shop Normal");
 
-    f.ok(&words("send -t orders -m x -c 3"));
+    f.ok(&words("send -t orders -m x -c 3 -k k"));
+    let found = || f.ok(&words("message query -t orders -k k"));
+    eventually_blocking("the broker group", || found().contains(" broker-0 "));
     let consumed = f.ok(&words("consume -t orders -g billing --from-first -c 1"));
     assert_has(&consumed, " broker-0 queue ");
     let described = f.ok(&words("topic describe orders"));
@@ -182,6 +188,8 @@ fn a_broker_that_is_away_is_named_as_the_reason() {
     f.up(&f.file("{mode: single-master}"), &[]);
     let broker = f.pod("demo-broker-0-0");
     kill_process(pid(&broker), Signal::STOP).unwrap();
+    let health = text(&f.run(&["health"]).stdout);
+    assert_has(&health, "The broker demo-broker-0-0 of broker-0");
     let admin = ::admin::AdminClient::new(
         remoting::RemotingClient::new(remoting::ClientConfig::default()),
         f.name_servers(),
@@ -202,6 +210,11 @@ fn a_broker_that_is_away_is_named_as_the_reason() {
     ] {
         assert_has(&f.fails(1, &words(line)), "no broker is registered");
     }
+    let mut consume = f.command(&words("consume -t t"));
+    let mut waiting = Foreground(consume.stderr(Stdio::piped()).spawn().unwrap());
+    let mut notes = BufReader::new(waiting.0.stderr.take().unwrap()).lines();
+    let note = notes.next().unwrap().unwrap();
+    assert_has(&note, "waiting: no broker is registered");
     eventually_blocking("the failed probes", || {
         f.pod("demo-broker-0-0")["phase"] == "NotReady"
     });
@@ -216,8 +229,9 @@ fn every_program_has_its_own_help() {
         ("mqcontroller", "Elects the masters"),
         ("mqbroker", "--printConfigItem"),
         ("mqshutdown", "Usage: mqshutdown"),
+        ("quota set", "--bytes-out"),
     ] {
-        let help = f.ok(&[program, "--help"]);
+        let help = f.ok(&words(&format!("{program} --help")));
         assert_has(&help, part);
         assert!(help.lines().all(|line| line.len() <= 120), "{help}");
     }

@@ -127,7 +127,7 @@ fn a_group_with_failover_users_and_tls_changes_its_master_on_request() {
         });
     }
     let shown = f.ok(&["broker", "status", "-b", &second, "-o", "json"]);
-    assert_has(&shown, r#""failoverMaster": "2""#);
+    assert_has(&shown, r#""failoverMaster": "demo-broker-0-1""#);
     let refusal = f.fails(1, &["promote", "broker-0", "--to", "n7"]);
     assert_has(
         &refusal,
