@@ -3,6 +3,7 @@
   const MAX_SHORT_CELL = 60;
   const MAX_FIGURE_CELL = 18;
   const MAX_UNBROKEN_CODE = 20;
+  const MIN_RECORD_COLUMNS = 5;
   const LONG_NAME = /\S{21,}/;
   const WORD_BOUNDARY = /(?<=[_./,])|(?<=[a-z])(?=[A-Z])/;
 
@@ -18,12 +19,14 @@
     }
   }
 
+  for (const code of document.querySelectorAll("main :not(pre) > code")) {
+    code.classList.toggle("unbroken", code.textContent.length <= MAX_UNBROKEN_CODE);
+  }
+
   for (const table of document.querySelectorAll("main table")) {
     const labels = [...table.tHead.rows[0].cells].map((cell) => cell.textContent);
     const hasManyColumns = labels.length > 5;
-    for (const code of table.querySelectorAll("code")) {
-      code.classList.toggle("unbroken", code.textContent.length <= MAX_UNBROKEN_CODE);
-    }
+    table.tHead.hidden = labels.every((label) => !label);
     for (const cell of table.querySelectorAll("td")) {
       allowBreaks(cell);
       const length = cell.textContent.length;
@@ -36,8 +39,13 @@
         cell.dataset.label = labels[cell.cellIndex];
       }
     }
-    if (hasManyColumns && table.querySelector("td.text:last-child")) {
+    const texts = [...table.querySelectorAll("td.text:not(:first-child)")];
+    const textColumns = new Set(texts.map((cell) => cell.cellIndex));
+    if (labels.length >= MIN_RECORD_COLUMNS && textColumns.size > 0) {
       table.classList.add("records");
+      for (const cell of table.querySelectorAll("td")) {
+        cell.classList.toggle("text", textColumns.has(cell.cellIndex));
+      }
     }
   }
 })();
