@@ -227,7 +227,7 @@ impl ConsumerGroupHistory {
     }
 
     fn pace(&self) -> ConsumerPace {
-        let Some((_, nearest)) = self.pace_windows().next() else {
+        let Some((nearest_ms, nearest)) = self.pace_windows().next() else {
             return ConsumerPace::Unknown;
         };
         // What waited at the beginning of the window is not all consumed at its end. A burst
@@ -240,16 +240,29 @@ impl ConsumerGroupHistory {
             return ConsumerPace::Stalled;
         }
         // One unacknowledged message holds the offset of its queue, however fast the others are.
+        // If most of the traffic is in such queues, the consumer has not got to them yet.
         let flowing = |before| {
-            self.change_since(before, |queue, a, b| {
+            let all = self.change_since(before, |queue, _, _| !is_retry(queue));
+            let moving = self.change_since(before, |queue, a, b| {
                 !is_retry(queue) && (b.committed > a.committed || b.delivered == a.delivered)
-            })
+            });
+            if 2 * moving.produced < all.produced {
+                all
+            } else {
+                moving
+            }
         };
         let latest = flowing(nearest);
         if !is_behind(&latest) {
-            return ConsumerPace::KeepingUp;
+            // In a long window, a slow group also consumes what waited at its beginning.
+            let has_grown = latest.lag_after > latest.lag_before + MIN_LAG;
+            return if has_grown && nearest_ms > RATE_WINDOW_MS {
+                ConsumerPace::Unknown
+            } else {
+                ConsumerPace::KeepingUp
+            };
         }
-        if latest.consumed_per_second > latest.produced_per_second {
+        if all.consumed_per_second > all.produced_per_second {
             return ConsumerPace::CatchingUp;
         }
         // The closer the two rates are, the longer the window in which the difference is more than
@@ -376,6 +389,26 @@ mod tests {
     fn one_unacknowledged_message_does_not_make_a_group_slow() {
         let at = |s| stats(&[("T", 50 * s, 50 * s, 0), ("T", 50 * s, 50 * s, 50 * s)]);
         assert_eq!(trends(4, at).last().unwrap().pace, KeepingUp);
+    }
+
+    #[test]
+    fn a_slow_consumer_that_works_on_one_queue_at_a_time_is_slow() {
+        // Batches of 32 from 16 queues, one after the other: 5 messages a second of 16.
+        let at = |s: i64| {
+            let queue = |id: i64| {
+                let done = 5 * s / 512 * 32 + (5 * s % 512 - 32 * id).clamp(0, 32);
+                ("T", 200 + s, 200 + s, done)
+            };
+            stats(&Vec::from_iter((0..16).map(queue)))
+        };
+        let paces = Vec::from_iter(trends(4, at).iter().map(|trend| trend.pace));
+        assert!(paces[3..].iter().all(|pace| *pace == Slow), "{paces:?}");
+    }
+
+    #[test]
+    fn a_lag_that_has_grown_between_distant_samples_is_not_keeping_up() {
+        let paces = paces(60, 0, |s| 170 + 11 * s, |s| 5 * s);
+        assert!(!paces.contains(&KeepingUp), "{paces:?}");
     }
 
     #[test]

@@ -9,6 +9,9 @@ use serde::Serialize;
 
 use super::Pagination;
 
+/// Every Java client registers this group, also one that only consumes.
+const CLIENT_INNER_PRODUCER_GROUP: &str = "CLIENT_INNER_PRODUCER";
+
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ProducersPage {
@@ -64,8 +67,22 @@ pub(crate) fn producers(
             }
         }
     }
+    found.remove(CLIENT_INNER_PRODUCER_GROUP);
     found
         .into_iter()
         .map(|(group, producers)| (group, producers.into_values().collect()))
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_internal_group_of_java_clients_is_not_listed() {
+        let table = r#"{"data": {"CLIENT_INNER_PRODUCER": [{}], "shop": [{}]}}"#;
+        let table: ProducerTableInfo = serde_json::from_str(table).unwrap();
+        let groups = producers(&BTreeMap::from([("a".to_owned(), &table)]));
+        assert_eq!(Vec::from_iter(groups.keys()), ["shop"]);
+    }
 }

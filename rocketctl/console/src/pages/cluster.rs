@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use admin::{ReplicaRoleInfo, apply_dledger_status, combine};
-use protocol::body::{ClusterInfo, DLedgerState};
+use protocol::body::ClusterInfo;
 use protocol::controller::{ElectionReason, ReplicaFailoverStatus};
+use protocol::health::ReplicaCounts;
 use serde::Serialize;
 
 use super::servers::NameServerRow;
@@ -34,8 +35,8 @@ pub(crate) struct BrokerGroupRow {
     pub(crate) cluster: String,
     pub(crate) name: String,
     pub(crate) has_master: bool,
-    /// Replicas that have everything, and all replicas, without the master.
-    pub(crate) in_sync: Option<(usize, usize)>,
+    /// With the master, as in the health findings; `None` for a single broker, or if it is unknown.
+    pub(crate) replicas: Option<ReplicaCounts>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) failover: Option<BrokerGroupFailoverRow>,
     pub(crate) brokers: Vec<ClusterPageBrokerRow>,
@@ -174,7 +175,7 @@ pub(crate) fn page(
 
     let mut page = ClusterPage::default();
     for (name, group) in &table.broker_addr_table {
-        let brokers: Vec<ClusterPageBrokerRow> = group
+        let mut brokers: Vec<ClusterPageBrokerRow> = group
             .broker_addrs
             .iter()
             .map(|(id, address)| {
@@ -189,6 +190,23 @@ pub(crate) fn page(
             })
             .collect();
         let master = group.broker_addrs.get(&protocol::constants::MASTER_ID);
+        let master_report = master.and_then(answered);
+        // The brokers' responses differ in age, which under load looks like lag.
+        let max_lag = master_report.and_then(|report| max_slave_lag(report, brokers.len()));
+        let is_dledger = brokers.iter().any(|broker| broker.standing.term.is_some());
+        for ClusterPageBrokerRow { standing, .. } in &mut brokers {
+            if is_dledger {
+                if standing.term.is_none() {
+                    standing.role = if standing.role == "master" {
+                        "leader"
+                    } else {
+                        "follower"
+                    };
+                }
+            } else if let Some(max_lag) = max_lag {
+                standing.lag_bytes = standing.lag_bytes.map(|lag| lag.min(max_lag));
+            }
+        }
         page.brokers += brokers.len();
         page.answering += brokers.iter().filter(|broker| broker.answers).count();
         let reports = group.broker_addrs.values().filter_map(answered);
@@ -196,21 +214,12 @@ pub(crate) fn page(
             .filter_map(|report| report.failover.as_ref())
             .collect();
         let failover = BrokerGroupFailoverRow::of(&members);
-        let without_master = |count: usize| count.saturating_sub(1);
-        let in_sync = match &failover {
-            Some(row) => Some((
-                without_master(row.in_sync_set.len()),
-                without_master(row.members),
-            )),
-            None => master
-                .and_then(answered)
-                .and_then(|report| in_sync(report, brokers.len())),
-        };
+        let replicas = master_report.and_then(|report| replica_counts(report, brokers.len()));
         page.groups.push(BrokerGroupRow {
             cluster: group.cluster.clone(),
             name: name.clone(),
             has_master: master.is_some(),
-            in_sync,
+            replicas: replicas.filter(|counts| counts.expected > 1),
             failover,
             brokers,
         });
@@ -230,29 +239,36 @@ pub(crate) fn page(
     page
 }
 
-/// How many of a master's replicas have everything, as the master reports it.
-fn in_sync(master: &BrokerStatusReport, registered: usize) -> Option<(usize, usize)> {
-    if let Some(election) = &master.dledger
-        && election.state == DLedgerState::Leader
-    {
-        let others = || {
-            election
-                .members
-                .iter()
-                .filter(|member| member.voter && member.id != election.self_id)
-        };
-        let up = others().filter(|member| member.recently_active && member.sure);
-        return Some((up.count(), others().count()));
+/// The replicas of a group, as its master reports them.
+fn replica_counts(master: &BrokerStatusReport, registered: usize) -> Option<ReplicaCounts> {
+    if let Some(health) = &master.runtime.health {
+        return health.is_master.then_some(ReplicaCounts {
+            expected: health.replicas.expected.max(registered),
+            ..health.replicas
+        });
     }
-    let slaves = registered.saturating_sub(1);
-    let replication = master.replication.as_ref().filter(|_| slaves > 0)?;
-    let connections = replication.ha_connection_info.iter();
-    Some((connections.filter(|slave| slave.in_sync).count(), slaves))
+    // Apache's brokers report only their connections.
+    let slaves = &master.replication.as_ref()?.ha_connection_info;
+    Some(ReplicaCounts {
+        expected: registered,
+        required: 1,
+        in_sync: 1 + slaves.iter().filter(|slave| slave.in_sync).count(),
+    })
+}
+
+/// The lag of a master's slowest slave; `None` unless all registered slaves are connected.
+fn max_slave_lag(master: &BrokerStatusReport, registered: usize) -> Option<u64> {
+    let slaves = &master.replication.as_ref()?.ha_connection_info;
+    let lag = slaves.iter().map(|slave| slave.diff).max()?;
+    (slaves.len() + 1 >= registered).then(|| u64::try_from(lag).unwrap_or(0))
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+
+    use protocol::body::{HAConnectionRuntimeInfo, HARuntimeInfo};
+    use protocol::health::BrokerHealthReport;
 
     use super::*;
 
@@ -274,6 +290,71 @@ mod tests {
                 "{reason}"
             );
         }
+    }
+
+    /// A group of a master with this report, and of slaves whose logs are empty.
+    fn group_of(mut master: BrokerStatusReport, slaves: i64) -> BrokerGroupRow {
+        let addresses: BTreeMap<_, _> = (0..=slaves).map(|id| (id, format!("b:{id}"))).collect();
+        let table = serde_json::json!({"brokerAddrTable": {"a": {"brokerAddrs": addresses}}});
+        master.runtime.commit_log_max_offset = Some(9_000);
+        let slave = || {
+            let mut report = BrokerStatusReport::default();
+            report.runtime.commit_log_max_offset = Some(0);
+            report
+        };
+        let reports = std::iter::once(master).chain(std::iter::repeat_with(slave));
+        let responses = reports.map(|report| CachedAdminResponse {
+            value: Some(Arc::new(report)),
+            ..CachedAdminResponse::default()
+        });
+        let table = serde_json::from_str(&table.to_string()).unwrap();
+        let reports = addresses.into_values().zip(responses).collect();
+        page(&table, &reports).groups.remove(0)
+    }
+
+    fn master_with_one_connection(lag: i64) -> BrokerStatusReport {
+        let connection = HAConnectionRuntimeInfo {
+            diff: lag,
+            in_sync: true,
+            ..HAConnectionRuntimeInfo::default()
+        };
+        BrokerStatusReport {
+            replication: Some(HARuntimeInfo {
+                ha_connection_info: vec![connection],
+                ..HARuntimeInfo::default()
+            }),
+            ..BrokerStatusReport::default()
+        }
+    }
+
+    #[test]
+    fn a_frozen_or_stopped_slave_is_counted_as_in_the_health_report() {
+        let replicas = ReplicaCounts {
+            expected: 2,
+            required: 2,
+            in_sync: 1,
+        };
+        for registered_slaves in [1, 0] {
+            let mut master = master_with_one_connection(0);
+            master.runtime.health = Some(BrokerHealthReport {
+                is_master: true,
+                replicas,
+                ..BrokerHealthReport::default()
+            });
+            assert_eq!(group_of(master, registered_slaves).replicas, Some(replicas));
+        }
+        let apache = group_of(master_with_one_connection(0), 2).replicas.unwrap();
+        assert_eq!((apache.in_sync, apache.expected), (2, 3));
+    }
+
+    #[test]
+    fn an_older_response_of_a_slave_is_not_lag() {
+        let lag = |slaves| {
+            let group = group_of(master_with_one_connection(100), slaves);
+            group.brokers[1].standing.lag_bytes
+        };
+        assert_eq!(lag(1), Some(100));
+        assert_eq!(lag(2), Some(9_000), "one slave is not connected");
     }
 
     #[test]
