@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader};
 use crate::commit_log::record;
 use crate::commit_log::record::{CommitLogRecordKindAndSize, END_FILE_MIN_BLANK, StoredRecord};
 use crate::consume_queue::{ConsumeQueue, CqUnit, partition};
@@ -22,6 +23,9 @@ const MAX_QUERY_BYTES: usize = 8 << 20;
 
 /// If the gap between two records is not larger than this, they are read together.
 const MAX_GAP: u64 = 16 << 10;
+
+/// Entries of a Raft log that are searched for its first record.
+const MAX_SKIPPED_FRAMES: usize = 256;
 
 fn is_unit_of(unit: CqUnit, record: &StoredRecord<'_>) -> bool {
     u64::try_from(unit.phy_offset) == Ok(record.phy_offset)
@@ -432,8 +436,25 @@ impl MessageStore {
     ///
     /// If a file cannot be read now.
     pub fn earliest_message_time(&self) -> Result<i64, ReadError> {
-        let time = self.store_time_at_phy(self.min_phy_offset())?;
+        let time = self.store_time_at_phy(self.first_record_position()?)?;
         Ok(time.unwrap_or(-1))
+    }
+
+    /// In a Raft log, entries without records and a frame's header come first.
+    fn first_record_position(&self) -> Result<u64, ReadError> {
+        let mut position = self.min_phy_offset();
+        for _ in 0..MAX_SKIPPED_FRAMES {
+            let mut header = Vec::with_capacity(FRAME_HEADER);
+            let is_present = self.read_if_present(position, FRAME_HEADER, &mut header)?;
+            match RaftFrameHeader::parse(&header).filter(|_| is_present) {
+                Some(frame) if frame.kind == RaftFrameHeader::RECORDS => {
+                    return Ok(position + FRAME_HEADER as u64);
+                }
+                Some(frame) => position = frame.end(),
+                None => break,
+            }
+        }
+        Ok(position)
     }
 
     /// The minimum and the maximum offset of a queue; zeros if it is unknown.

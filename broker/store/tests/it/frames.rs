@@ -119,6 +119,19 @@ fn only_what_is_committed_is_shown_and_all_of_it_after_a_restart() {
     }
 }
 
+#[test]
+fn the_earliest_message_is_found_behind_entries_without_records() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(framed(dir.path()));
+    store.append_entry(1, OWN, b"").unwrap();
+    lead(&store, 2);
+    assert_eq!(store.earliest_message_time().unwrap(), -1);
+    put(&store, "t", 0, b"first");
+    commit_all(&store);
+    let stored_at = store.store_time_at("t", 0, 0).unwrap();
+    assert_eq!(store.earliest_message_time().ok(), stored_at);
+}
+
 /// Appends a message after another leader took over.
 fn put_again(store: &MessageStore) -> store::AppendResult {
     lead(store, store.last_entry().term + 1);
