@@ -58,7 +58,7 @@ impl Drop for Process {
     }
 }
 
-/// Two name servers `n0` and `n1`, the brokers `b0`, `b1` and so on, and the console.
+/// The name servers `n0`, `n1` and, with failover, `n2`; the brokers `b0`, `b1` and so on; the console.
 struct Cluster {
     processes: BTreeMap<String, Process>,
     name_servers: String,
@@ -96,12 +96,13 @@ impl Cluster {
                 .unwrap()
                 .success()
         );
-        let ports = [(); 5].map(|()| ServerPorts {
+        let ports = [(); 6].map(|()| ServerPorts {
             listen: free_port(),
             http: free_port(),
             raft: free_port(),
         });
-        let (name_server_ports, broker_ports) = ports.split_at(2);
+        let (name_server_ports, broker_ports) = ports.split_at(3);
+        let name_server_ports = &name_server_ports[..if mode == Mode::Failover { 3 } else { 2 }];
         let list = |ports: &[ServerPorts], entry: &dyn Fn(usize, &ServerPorts) -> String| {
             Vec::from_iter(ports.iter().enumerate().map(|(n, ports)| entry(n, ports))).join(";")
         };
@@ -200,6 +201,7 @@ impl Cluster {
         let log = File::create(self.log_path(name)).unwrap();
         let mut command = rocketctl();
         command.args(args.split(' ')).stdin(Stdio::null());
+        command.env_remove("RUST_LOG");
         let child = command
             .stdout(log.try_clone().unwrap())
             .stderr(log)
@@ -468,7 +470,7 @@ server_failures! {
     a_frozen_name_server: Single, STOP ["n0"] => NameServerDown, 1, "does not respond.";
     no_name_server: Single, KILL ["n0", "n1"] => NoNameServer, 2, "No name server answers.";
     no_majority_of_brokers: DLedger, KILL ["1", "2"] => NoMajority, 2, "broker-a has no majority: it needs 2 of its 3 brokers and has 1.";
-    no_majority_of_controllers: Failover, KILL ["n0"] => NoController, 1, "broker-a does not reach its controller.";
+    no_majority_of_controllers: Failover, KILL ["n0", "n1"] => NoController, 1, "broker-a does not reach its controller.";
 }
 
 #[tokio::test]

@@ -105,7 +105,7 @@ pub(crate) enum ClusterUnavailable {
     ResponsePending,
     #[error("No name server answers. {0}")]
     RequestFailed(Arc<AdminError>),
-    #[error("No name server answers. No broker is registered with the name servers.")]
+    #[error("No broker is registered.")]
     NoBroker,
 }
 

@@ -127,7 +127,15 @@ fn assess_group(group: &BrokerGroupObservation, all_name_servers_respond: bool) 
     let name = &group.name;
     let reports = || group.brokers.iter().filter_map(report);
     let mut findings = Vec::from_iter(match master(group) {
-        Some(master) => report(master).and_then(|report| assess_replicas(name, report.replicas)),
+        Some(master) => report(master).and_then(|report| {
+            // A master does not know a slave that has never reached it.
+            let expected = report.replicas.expected.max(group.brokers.len());
+            let counts = ReplicaCounts {
+                expected,
+                ..report.replicas
+            };
+            assess_replicas(name, counts)
+        }),
         None => Some(explain_no_master(group)),
     });
     if reports().next().is_some() && reports().all(|report| report.lacks_controller) {

@@ -15,11 +15,8 @@ const MAX_OVERVIEW_GROUPS: usize = 8;
 
 pub(super) async fn cluster(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
-    let known = cache.cluster_info().await;
-    let table = match known.require() {
-        Ok(table) => table,
-        Err(why) => return ConsolePageError::offline(why).show(&visit),
-    };
+    // Without a name server, the page still has the finding and its remedy.
+    let table = cache.cluster_info().await.value.unwrap_or_default();
     let groups = table.broker_addr_table.values();
     let addresses: Vec<_> = groups
         .flat_map(|group| group.broker_addrs.values())

@@ -143,6 +143,12 @@ const CASES: &[Case] = &[
         (2, 3),
         &["a should have 3 replicas in sync and has 2."],
     ),
+    // An asynchronous slave is registered, but has never connected.
+    (
+        |c| first(c).replicas = replicas(1, 1, 1),
+        (2, 2),
+        &["a should have 2 replicas in sync and has 1."],
+    ),
     // The former leader is still registered as master.
     (
         |c| {
