@@ -437,9 +437,8 @@ fn make_pod(
             {
                 env.insert(environment_name("haListenPort"), port.to_string());
             }
-            if value_of("backupSidecarPort").is_some() {
-                let port = backup::sidecar_port(addresses, pod)?;
-                env.insert(environment_name("backupSidecarPort"), port.to_string());
+            if let Some(port) = env.get_mut(&environment_name("backupSidecarPort")) {
+                *port = backup::sidecar_port(addresses, pod)?.to_string();
             }
             if let Some(port) = grpc {
                 env.insert(environment_name("grpcServerPort"), port.to_string());

@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use config::properties::DYNAMIC_MARK;
 
 use super::{
-    BACKUP_PORT, BROKER_GRPC_PORT, BROKER_HA_PORT, BROKER_HTTP_PORT, BROKER_PORT, BROKER_RAFT_PORT,
-    DATA_DIR, NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT, STORE_DIR, configured_role, failover, names,
+    BROKER_GRPC_PORT, BROKER_HA_PORT, BROKER_HTTP_PORT, BROKER_PORT, BROKER_RAFT_PORT, DATA_DIR,
+    NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT, STORE_DIR, configured_role, failover, names,
 };
 use crate::api::{BrokerStatusRole, ClusterMode};
 use crate::keys;
@@ -99,9 +99,6 @@ pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> 
     ]);
     if cluster.mode != ClusterMode::DLedger {
         pairs.push(("haListenPort".to_owned(), BROKER_HA_PORT.to_string()));
-    }
-    if cluster.broker.backup.is_some() {
-        pairs.push(("backupSidecarPort".to_owned(), BACKUP_PORT.to_string()));
     }
     // While the cluster moves in, slaves follow the master that the name servers know.
     if role == Some(BrokerStatusRole::Slave) && migration.is_none() {

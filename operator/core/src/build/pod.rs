@@ -15,8 +15,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{
-    CLAIM, CONFIG_DIR, ClusterComponent, DATA_DIR, LABEL_ZONE, backup, console, labels, listeners,
-    names, security, selector,
+    BACKUP_PORT, CLAIM, CONFIG_DIR, ClusterComponent, DATA_DIR, LABEL_ZONE, backup, console,
+    labels, listeners, names, security, selector,
 };
 use crate::api::{self, AntiAffinity, ClusterMode, ZoneSpread};
 use crate::validate::{ValidatedClusterSpec, size_bytes};
@@ -144,6 +144,14 @@ fn container(pod: &PodTemplateParams<'_>) -> Container {
         env.push(from_field(&environment_name("brokerIP2"), "status.podIP"));
     }
     env.extend(listeners::environment(pod.cluster, pod.component));
+    // Not in the configuration file, which would reach the brokers before their sidecars do.
+    if pod.component == ClusterComponent::Broker && pod.cluster.broker.backup.is_some() {
+        env.push(EnvVar {
+            name: environment_name("backupSidecarPort"),
+            value: Some(BACKUP_PORT.to_string()),
+            ..EnvVar::default()
+        });
+    }
     // A user may give the console another user.
     let given = |name: &String| pod.overrides.env.iter().any(|env| env.name == *name);
     let of_security = security::environment(pod.cluster, pod.component);
