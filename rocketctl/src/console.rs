@@ -150,19 +150,20 @@ pub(crate) fn run(name_servers: &str, args: &ConsoleArgs) -> Result<()> {
         ..console::ConsoleSettings::default()
     };
     let console = ConsoleServer::open(args.listen, settings.clone())?;
-    say!("{} shows {name_servers}", console.url());
-    if !args.listen.ip().is_loopback() && !settings.requires_sign_in {
-        eprintln!(
-            "warning: without --sign-in, everybody who reaches this address can read all messages{}",
-            if args.allow_changes {
-                " and change the cluster"
-            } else {
-                ""
-            }
-        );
-    }
     crate::client::block_on(async {
+        // Before the first line, after which a script may send a signal.
         let stopped = crate::signals::stop_signal()?;
+        say!("{} shows {name_servers}", console.url());
+        if !args.listen.ip().is_loopback() && !settings.requires_sign_in {
+            eprintln!(
+                "warning: without --sign-in, everybody who reaches this address can read all messages{}",
+                if args.allow_changes {
+                    " and change the cluster"
+                } else {
+                    ""
+                }
+            );
+        }
         tokio::select! {
             served = console.serve(name_servers) => served,
             _ = stopped => Ok(()),

@@ -136,8 +136,9 @@ const OPTIONAL: &[&str] = &[
     "masterAddr",
     // Ours is for super users only.
     "password",
-    // Our own field.
+    // Our own fields.
     "configHash",
+    protocol::health::HEALTH_REPORT_FIELD,
 ];
 
 fn members(body: &[u8]) -> Option<BTreeSet<String>> {

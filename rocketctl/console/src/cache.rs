@@ -24,8 +24,7 @@ use protocol::quota::Quota;
 use protocol::response_code;
 use tokio::sync::{Semaphore, watch};
 
-use crate::pages::access::{UserSettings, user_settings};
-use crate::pages::servers::redact;
+use crate::redaction::{UserSettings, redact, user_settings};
 
 /// Time that a page waits for responses.
 const PAGE_WAIT: Duration = Duration::from_millis(600);

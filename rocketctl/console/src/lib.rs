@@ -8,6 +8,7 @@ mod cache;
 mod consumers;
 mod health_check;
 mod pages;
+mod redaction;
 mod web;
 
 pub use health_check::check_health;

@@ -4,44 +4,12 @@
 use std::collections::BTreeMap;
 
 use admin::UnresponsiveBrokers;
-use protocol::body::{AclInfo, PolicyEntryInfo, UserInfo};
 use protocol::health::ExhaustedQuota;
 use protocol::quota::Quota;
 use serde::Serialize;
 
 use super::Pagination;
-
-/// A user on one broker. It has no field for the password.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct UserSettings {
-    is_super: bool,
-    is_enabled: bool,
-    permissions: Vec<PolicyEntryInfo>,
-    pub(crate) quota: Quota,
-}
-
-/// The users of one broker, by name.
-pub(crate) fn user_settings(
-    users: Vec<UserInfo>,
-    acls: Vec<AclInfo>,
-) -> BTreeMap<String, UserSettings> {
-    let by_subject = acls.into_iter().map(|acl| (acl.subject, acl.policies));
-    let mut policies: BTreeMap<_, _> = by_subject.collect();
-    let is = |value: Option<String>, word| value.is_some_and(|v| v.eq_ignore_ascii_case(word));
-    let settings = |user: UserInfo| {
-        let own = policies.remove(&Some(format!("User:{}", user.username)));
-        let entries = own.into_iter().flatten().flat_map(|policy| policy.entries);
-        let settings = UserSettings {
-            is_super: is(user.user_type, "super"),
-            is_enabled: !is(user.user_status, "disable"),
-            permissions: entries.collect(),
-            quota: user.quota.unwrap_or_default(),
-        };
-        (user.username, settings)
-    };
-    users.into_iter().map(settings).collect()
-}
+use crate::redaction::UserSettings;
 
 /// A page of users or of quotas.
 #[derive(Debug, Serialize)]
@@ -147,7 +115,10 @@ pub(crate) fn quota_rows(names: &[String], brokers: &[BrokerQuotas<'_>]) -> Vec<
 mod tests {
     use protocol::quota::QuotaKind;
 
+    use protocol::body::UserInfo;
+
     use super::*;
+    use crate::redaction::user_settings;
 
     #[test]
     fn a_user_who_differs_between_brokers_has_a_row_for_each_form() {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use admin::{ReplicaRoleInfo, apply_dledger_status, combine};
 use protocol::body::ClusterInfo;
 use protocol::controller::{ElectionReason, ReplicaFailoverStatus};
-use protocol::health::ReplicaCounts;
+use protocol::health::{BrokerHealthReport, ReplicaCounts};
 use serde::Serialize;
 
 use super::servers::NameServerRow;
@@ -26,6 +26,23 @@ pub(crate) struct ClusterPage {
     pub(crate) health: health::ClusterHealth,
     /// Only the first groups.
     pub(crate) consumers: ConsumerOverview,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct BrokerDetailPage {
+    pub(crate) cluster: String,
+    /// The name of its broker group.
+    pub(crate) name: String,
+    #[serde(flatten)]
+    pub(crate) broker: ClusterPageBrokerRow,
+    /// The other members of its group.
+    pub(crate) peers: Vec<ClusterPageBrokerRow>,
+    pub(crate) not_ready_reason: Option<String>,
+    pub(crate) health: Option<BrokerHealthReport>,
+    /// Without secrets; `None` if the broker has not told.
+    pub(crate) config: Option<BTreeMap<String, String>>,
+    pub(crate) statistics: Option<BTreeMap<String, String>>,
 }
 
 /// The brokers with the same name.
@@ -268,7 +285,6 @@ mod tests {
     use std::sync::Arc;
 
     use protocol::body::{HAConnectionRuntimeInfo, HARuntimeInfo};
-    use protocol::health::BrokerHealthReport;
 
     use super::*;
 

@@ -1,12 +1,10 @@
-//! The name servers, and one broker.
+//! The name servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use protocol::controller::admin::GetMetaDataResponseHeader;
-use protocol::health::BrokerHealthReport;
 use serde::Serialize;
 
-use super::cluster::ClusterPageBrokerRow;
 use crate::cache::{CachedAdminResponse, NameServerReport};
 
 #[derive(Debug, Serialize)]
@@ -61,63 +59,11 @@ pub(crate) fn name_servers(
     reports.iter().map(row).collect()
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct BrokerDetailPage {
-    pub(crate) cluster: String,
-    /// The name of its broker group.
-    pub(crate) name: String,
-    #[serde(flatten)]
-    pub(crate) broker: ClusterPageBrokerRow,
-    /// The other members of its group.
-    pub(crate) peers: Vec<ClusterPageBrokerRow>,
-    pub(crate) not_ready_reason: Option<String>,
-    pub(crate) health: Option<BrokerHealthReport>,
-    /// Without secrets; `None` if the broker has not told.
-    pub(crate) config: Option<BTreeMap<String, String>>,
-    pub(crate) statistics: Option<BTreeMap<String, String>>,
-}
-
-/// Hides the values of keys that may hold a secret. Apache's brokers send them in clear text.
-pub(crate) fn redact(config: &mut BTreeMap<String, String>) {
-    const SECRET_WORDS: [&str; 8] = [
-        "password",
-        "secret",
-        "credential",
-        "token",
-        "accesskey",
-        "privatekey",
-        "authenticationuser",
-        "exporterheader",
-    ];
-    for (key, value) in config {
-        let key = key.to_lowercase();
-        if !value.is_empty() && SECRET_WORDS.iter().any(|word| key.contains(word)) {
-            "******".clone_into(value);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
     use super::*;
-
-    #[test]
-    fn secrets_of_apaches_brokers_are_hidden() {
-        let keys = [
-            "initAuthenticationUser",
-            "innerClientAuthenticationCredentials",
-            "metricsGrpcExporterHeader",
-            "objectStoreSecretKey",
-            "authenticationEnabled",
-        ];
-        let mut config = BTreeMap::from(keys.map(|key| (key.to_owned(), "plain".to_owned())));
-        redact(&mut config);
-        config.retain(|_, value| value == "plain");
-        assert_eq!(Vec::from_iter(config.keys()), ["authenticationEnabled"]);
-    }
 
     #[test]
     fn a_name_server_that_lacks_a_broker_is_not_one_that_is_silent() {

@@ -60,7 +60,7 @@ pub(super) async fn broker(Path(address): Path<String>, visit: ConsoleRequestCon
         values.retain(|key, _| key.to_lowercase().contains(&wanted));
         values
     };
-    let page = servers::BrokerDetailPage {
+    let page = cluster::BrokerDetailPage {
         cluster: group.cluster,
         name: group.name,
         broker,
