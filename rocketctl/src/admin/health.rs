@@ -67,11 +67,15 @@ fn print(health: &ClusterHealth) {
         name_servers.online,
         name_servers.expected
     );
-    say!(
-        "Brokers:       {} of {} online",
-        brokers.online,
-        brokers.expected
-    );
+    if name_servers.online == 0 {
+        say!("Brokers:       unknown");
+    } else {
+        say!(
+            "Brokers:       {} of {} online",
+            brokers.online,
+            brokers.expected
+        );
+    }
     for finding in &health.findings {
         let description = &finding.description;
         say!();

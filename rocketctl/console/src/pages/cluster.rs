@@ -251,8 +251,11 @@ pub(crate) fn page(
             .map(figure)
             .sum()
     };
-    page.in_per_second = sum(|broker| broker.in_per_second);
-    page.out_per_second = sum(|broker| broker.out_per_second);
+    // Without routes, brokers may still serve the clients that know them.
+    if !page.groups.is_empty() {
+        page.in_per_second = sum(|broker| broker.in_per_second);
+        page.out_per_second = sum(|broker| broker.out_per_second);
+    }
     page
 }
 
@@ -361,6 +364,12 @@ mod tests {
         }
         let apache = group_of(master_with_one_connection(0), 2).replicas.unwrap();
         assert_eq!((apache.in_sync, apache.expected), (2, 3));
+    }
+
+    #[test]
+    fn rates_are_unknown_without_routes() {
+        let page = page(&ClusterInfo::default(), &BTreeMap::new());
+        assert_eq!((page.in_per_second, page.out_per_second), (None, None));
     }
 
     #[test]
