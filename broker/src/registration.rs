@@ -450,7 +450,7 @@ impl NamesrvRegistrationWorker {
         let mut lost = None;
         for (address, server) in &mut self.servers {
             if server.connection.take_if(|c| !c.is_open()).is_some() {
-                server.failed(*address, "the name server closed the connection");
+                server.failed(*address, "the connection was closed");
                 server.next_registration_at = now;
                 lost = Some(format!("{address}: connection closed"));
             }

@@ -17,6 +17,7 @@ use runtime::sync::{Mutex, RwLock};
 use tokio_util::task::TaskTracker;
 
 use crate::connection::{Connection, InvokeError, RemotingRequestView, StateSharedByConnections};
+use crate::keepalive::set_dead_peer_timeout;
 use crate::resolver::HostResolver;
 use crate::server::{RemotingService, ServerConfig};
 use crate::signature::Credentials;
@@ -34,6 +35,8 @@ pub struct ClientConfig {
     /// Limit for opening a connection, including the look-up of the name. Default: 3 s, as
     /// upstream.
     pub connect_timeout: Duration,
+    /// See [`set_dead_peer_timeout`]. Default: 20 s, as gRPC's keepalive timeout.
+    pub dead_peer_timeout: Duration,
     /// Format of request headers. Default: JSON.
     pub serialize_type: SerializeType,
     /// Resolves the host names of the addresses that the client connects to.
@@ -55,6 +58,7 @@ impl Default for ClientConfig {
                 ..ServerConfig::default()
             },
             connect_timeout: Duration::from_secs(3),
+            dead_peer_timeout: Duration::from_secs(20),
             serialize_type: SerializeType::Json,
             resolver: HostResolver::from_env(),
             source_ip: None,
@@ -227,6 +231,27 @@ impl RemotingClient {
         }
     }
 
+    /// Like [`Self::invoke`], but a timeout closes the connection, as with upstream's
+    /// `clientCloseSocketIfTimeout`. It is for callers that cannot wait for
+    /// [`ClientConfig::dead_peer_timeout`]. Other requests on the connection fail, and later ones
+    /// may overtake this one.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::invoke`].
+    pub async fn invoke_or_disconnect(
+        &self,
+        address: &str,
+        command: RemotingCommand,
+        timeout: Duration,
+    ) -> Result<RemotingCommand, InvokeError> {
+        let result = self.invoke(address, command, timeout).await;
+        if matches!(result, Err(InvokeError::Timeout(..))) {
+            self.disconnect(address);
+        }
+        result
+    }
+
     /// Sends a request without a response. Success means that it was queued.
     ///
     /// # Errors
@@ -306,6 +331,7 @@ impl RemotingClient {
     fn spawn(&self, stream: MaybeTlsStream) -> io::Result<Arc<Connection>> {
         let socket = stream.socket();
         socket.set_nodelay(true)?;
+        set_dead_peer_timeout(socket, self.inner.config.dead_peer_timeout);
         let limits = &self.inner.config.connection_limits;
         let connection = Connection::new(
             socket.peer_addr()?,

@@ -30,6 +30,7 @@ pub mod fingerprint;
 pub mod fuzz;
 pub mod http;
 pub mod ignored_namespaces;
+pub mod keepalive;
 pub mod listen;
 pub mod log_throttle;
 pub mod metrics;

@@ -643,12 +643,12 @@ impl ControllerRequestProcessor {
         };
         let mut request = RemotingCommand::request(command.code).with_body(command.body);
         request.ext_fields = command.ext_fields;
-        match self.forwarding_client.invoke(leader, request, limit).await {
+        let client = &self.forwarding_client;
+        match client.invoke_or_disconnect(leader, request, limit).await {
             Ok(reply) if reply.code == response::CONTROLLER_NOT_LEADER => Err(NoLeader),
             Ok(reply) => Ok(reply),
             Err(InvokeError::Connect(..)) => Err(NoLeader),
             Err(_) => {
-                self.forwarding_client.disconnect(leader);
                 let unknown = OutcomeUnknown("the controller's leader has not answered");
                 Err(if is_change { unknown } else { NoLeader })
             }

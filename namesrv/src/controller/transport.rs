@@ -71,7 +71,8 @@ impl RaftPeerSender {
             let request = RemotingCommand::request(request_code::CONTROLLER_RAFT_MESSAGE)
                 .with_ext(IDENTITY_FIELD, &self.controller_identity)
                 .with_body(body);
-            let reason = match self.client.invoke(address, request, SEND_TIMEOUT).await {
+            let call = (self.client).invoke_or_disconnect(address, request, SEND_TIMEOUT);
+            let reason = match call.await {
                 Ok(response) if response.is_success() => {
                     if outage.record_success(Instant::now()).is_some() {
                         tracing::info!("controller: {peer} is reachable again");
@@ -79,10 +80,7 @@ impl RaftPeerSender {
                     continue;
                 }
                 Ok(response) => response.remark.unwrap_or_default(),
-                Err(error) => {
-                    self.client.disconnect(address);
-                    error.to_string()
-                }
+                Err(error) => error.to_string(),
             };
             if outage.record_failure(Instant::now(), &reason) {
                 tracing::warn!("controller: cannot send to {peer}: {reason}");

@@ -19,12 +19,12 @@ use std::time::Duration;
 
 use broker_core::node::settings::display_name;
 use broker_raft::message::{MAX_ENCODED, MAX_FRAMES, RaftPeerMessage};
+use remoting::keepalive::set_dead_peer_timeout;
 use remoting::listen::canonical;
 use remoting::tls::MaybeTlsStream;
 use remoting::{HostResolver, LogThrottle, TlsContext};
 use runtime::net::{TcpListener, TcpStream};
 use runtime::sync::Mutex;
-use socket2::TcpKeepalive;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
@@ -42,11 +42,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// If a member accepts no data for this long, the connection is opened again.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// TCP keepalive: after this much silence the other machine is asked whether it is still there, and
-/// then in this interval.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-const KEEPALIVE_RETRIES: u32 = 3;
 /// A member that cannot be reached for this long is logged.
 const ABSENT_AFTER: Duration = Duration::from_secs(5);
 /// Pause between two attempts to connect.
@@ -318,7 +313,7 @@ async fn connect_loop(
             if let Some(after) = log_throttle.record_success(Instant::now()) {
                 tracing::info!("connected to {member} again after {} s", after.as_secs());
             }
-            enable_keepalive(stream.socket());
+            set_socket_options(stream.socket());
             // Messages that waited for a connection are outdated.
             outbox.clear();
             if write(&mut stream, &greeting).await {
@@ -352,25 +347,9 @@ async fn connect(
     Err(last)
 }
 
-/// Turns on TCP keepalive and a limit for unacknowledged data. A machine that lost its power does
-/// not close its connections, and the kernel would keep them for a quarter of an hour, although the
-/// member may have another address by then.
-fn enable_keepalive(stream: &TcpStream) {
+fn set_socket_options(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
-    let Some(socket) = stream.options() else {
-        return;
-    };
-    let keepalive = TcpKeepalive::new()
-        .with_time(KEEPALIVE_IDLE)
-        .with_interval(KEEPALIVE_INTERVAL)
-        .with_retries(KEEPALIVE_RETRIES);
-    if let Err(error) = socket.set_tcp_keepalive(&keepalive) {
-        tracing::debug!(%error, "TCP keepalive could not be turned on");
-    }
-    #[cfg(target_os = "linux")]
-    if let Err(error) = socket.set_tcp_user_timeout(Some(WRITE_TIMEOUT)) {
-        tracing::debug!(%error, "the limit for unacknowledged data could not be set");
-    }
+    set_dead_peer_timeout(stream, WRITE_TIMEOUT);
 }
 
 /// Sends all bytes; returns false if there was no progress for [`WRITE_TIMEOUT`] or the connection
@@ -635,7 +614,7 @@ async fn listen(
     acceptor: &RaftConnectionAcceptor,
     number: u64,
 ) -> Result<(), RaftPeerDisconnectReason> {
-    enable_keepalive(&stream);
+    set_socket_options(&stream);
     let greeted = async {
         let stream = acceptor.tls.accept_peer_or_log(stream).await;
         let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
@@ -1146,10 +1125,10 @@ mod tests {
         let stream = runtime
             .block_on(TcpStream::connect(one.port.parse().unwrap()))
             .unwrap();
-        enable_keepalive(&stream);
+        set_socket_options(&stream);
         let socket = stream.options().unwrap();
         assert!(socket.keepalive().unwrap());
-        assert_eq!(socket.tcp_keepalive_time().unwrap(), KEEPALIVE_IDLE);
+        assert_eq!(socket.tcp_keepalive_time().unwrap().as_secs(), 2);
         #[cfg(target_os = "linux")]
         assert_eq!(socket.tcp_user_timeout().unwrap(), Some(WRITE_TIMEOUT));
     }

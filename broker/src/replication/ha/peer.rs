@@ -251,7 +251,7 @@ pub(super) async fn request_follow(client: &RemotingClient, broker: &BrokerState
     let request =
         RemotingCommand::request(HA_FOLLOW).json_body(&PeerBrokerReplicationInfo::of(broker));
     // If the request gets lost, the slave finds the master through the name servers later.
-    let _ = invoke(client, slave, request, TIMEOUT).await;
+    let _ = client.invoke_or_disconnect(slave, request, TIMEOUT).await;
 }
 
 /// Asks a slave to stop acting for this master, which returns (EXCHANGE_BROKER_HA_INFO). After its
@@ -433,7 +433,7 @@ pub(super) async fn fetch_elected_master_info(
     epoch: u64,
 ) -> Result<PeerBrokerReplicationInfo, ReplicationError> {
     let request = RemotingCommand::request(HA_PEER_INFO);
-    let response = invoke(client, address, request, TIMEOUT).await;
+    let response = client.invoke_or_disconnect(address, request, TIMEOUT).await;
     let response = response.map_err(|error| match &error {
         InvokeError::Connect(_, cause) if cause.kind() == io::ErrorKind::ConnectionRefused => {
             ReplicationError::MasterRefused(error)
@@ -451,21 +451,6 @@ pub(super) async fn fetch_elected_master_info(
     Ok(info)
 }
 
-/// Sends a request, and closes the connection after a timeout. A peer whose node is lost sends no
-/// reset, and its name or Service may lead to a new pod by now.
-async fn invoke(
-    client: &RemotingClient,
-    address: &str,
-    request: RemotingCommand,
-    timeout: Duration,
-) -> Result<RemotingCommand, InvokeError> {
-    let result = client.invoke(address, request, timeout).await;
-    if matches!(result, Err(InvokeError::Timeout(..))) {
-        client.disconnect(address);
-    }
-    result
-}
-
 /// Sends a request. A response with another code than success is an error.
 pub(super) async fn call(
     client: &RemotingClient,
@@ -474,7 +459,9 @@ pub(super) async fn call(
     timeout: Duration,
 ) -> Result<RemotingCommand, PeerBrokerRequestError> {
     let request_code = request.code;
-    let response = invoke(client, address, request, timeout).await?;
+    let response = client
+        .invoke_or_disconnect(address, request, timeout)
+        .await?;
     if response.is_success() {
         return Ok(response);
     }

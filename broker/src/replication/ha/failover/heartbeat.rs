@@ -201,12 +201,8 @@ async fn invoke(
 ) -> Result<RemotingCommand, InvokeError> {
     // A response may wait for a commit. The rest of the time is for another name server.
     let limit = failover.broker.node.settings.election_timeout.duration() / 2;
-    let result = failover.client.invoke(address, request, limit).await;
-    if matches!(result, Err(InvokeError::Timeout(..))) {
-        // Its name may have another address now.
-        failover.client.disconnect(address);
-    }
-    result
+    let client = &failover.client;
+    client.invoke_or_disconnect(address, request, limit).await
 }
 
 fn read_response(
