@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use kube::core::NamespaceResourceScope;
-use kube::{Api, Client, Resource};
+use kube::{Api, Client, Config, Resource};
 use operator_core::api::{
     RocketBackup, RocketCluster, RocketConsumerGroup, RocketTopic, RocketUser,
 };
@@ -29,6 +29,10 @@ use crate::traces::TracerGuard;
 
 /// Time between two returns of free memory to the system. Each takes a few milliseconds.
 const MEMORY_TRIM_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Without a limit, a request to an API server whose node is lost would block its reconcile forever.
+/// It is longer than a watch, which the server ends after 290 s.
+const API_READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Runs until it is told to stop.
 pub fn run(args: OperatorRunArgs) -> anyhow::Result<()> {
@@ -83,9 +87,7 @@ async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
         .with_context(|| format!("cannot listen on {}", args.http_address))?;
 
     tokio::spawn(trim_memory());
-    let client = Client::try_default()
-        .await
-        .context("cannot connect to the Kubernetes API")?;
+    let client = kubernetes_client().await?;
     check(&client, &args).await?;
     health.started.store(true, Ordering::Relaxed);
 
@@ -133,6 +135,17 @@ async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
     signals.await.context("signal handler")
 }
 
+async fn kubernetes_client() -> anyhow::Result<Client> {
+    let client = async { anyhow::Ok(client_with_read_timeout(Config::infer().await?)?) };
+    client.await.context("cannot connect to the Kubernetes API")
+}
+
+fn client_with_read_timeout(mut config: Config) -> kube::Result<Client> {
+    config.read_timeout = Some(API_READ_TIMEOUT);
+    config.reset_reader_on_write = true;
+    Client::try_from(config)
+}
+
 /// After hundreds of clusters were changed at once, most of the process's memory is free, but glibc
 /// keeps it.
 async fn trim_memory() {
@@ -152,9 +165,7 @@ async fn trim_memory() {
 pub fn check_installation(args: OperatorRunArgs) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new().context("cannot start threads")?;
     runtime.block_on(async {
-        let client = Client::try_default()
-            .await
-            .context("cannot connect to the Kubernetes API")?;
+        let client = kubernetes_client().await?;
         check(&client, &args).await?;
         let leader = lease::leader(client, &args.pod_namespace, &args.lease_name).await?;
         println!("RocketClusters can be read, and {leader} leads");
@@ -213,5 +224,26 @@ impl remoting::http::HealthCheck for OperatorHealth {
 
     fn metrics(&self) -> String {
         self.metrics.text()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_to_a_silent_api_server_fails() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let client = client_with_read_timeout(Config::new(url.parse().unwrap())).unwrap();
+        let request = tokio::spawn(async move { client.apiserver_version().await });
+        let (mut server, _) = listener.accept().await.unwrap();
+        server.read_u8().await.unwrap();
+        tokio::time::pause();
+        let ended = tokio::time::timeout(2 * API_READ_TIMEOUT, request).await;
+        ended.expect("it still waits").unwrap().unwrap_err();
     }
 }
