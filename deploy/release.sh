@@ -152,16 +152,17 @@ step_sign() {
 
 step_push() {
   need_repository
-  use_tools cosign helm
-  local buildah=(buildah --storage-driver vfs --root "$work/storage" --runroot "$work/run") digest
+  use_tools cosign crane helm
+  local image digest manifests index
   for program in "${programs[@]}"; do
-    "${buildah[@]}" manifest create "$program" >/dev/null
+    image=$repository/$program manifests=()
     for archive in "$dist"/images/*/"$program.tar"; do
-      "${buildah[@]}" manifest add "$program" "docker-archive:$archive" >/dev/null
+      digest=$(crane digest --tarball "$archive")
+      crane push "$archive" "$image@$digest"
+      manifests+=(--manifest "$image@$digest")
     done
-    "${buildah[@]}" manifest push --quiet --all --format v2s2 --digestfile "$work/digest" \
-      "$program" "docker://$repository/$program:$version"
-    cosign sign "${signing[@]}" "$repository/$program@$(cat "$work/digest")"
+    index=$(crane index append --docker-empty-base "${manifests[@]}" --tag "$image:$version")
+    cosign sign "${signing[@]}" "$index"
   done
   helm push "$assets/rocketcluster-operator-$version.tgz" "oci://$repository/charts" 2>&1 |
     tee "$work/pushed"

@@ -9,6 +9,7 @@ tool_package() {
     cargo-deny) echo cargo-deny=0.19.0 ;;
     coredns) echo coredns=1.8.4 ;;
     cosign) echo cosign=2.6.0 ;;
+    crane) echo crane=0.21.6 ;;
     docker-compose) echo docker-compose=5.5.1 ;;
     etcd) echo etcd=3.4.16 ;;
     helm) echo kubernetes-helm=3.19.0 ;;

@@ -90,13 +90,12 @@ jobs:
     - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
       with: {persist-credentials: false}
     - run: |
-        sudo apt-get update && sudo apt-get install -y buildah
         deploy/signing-tools.sh "$RUNNER_TEMP/tools"
         echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
     - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
       with: {pattern: "dist-*", merge-multiple: true, path: dist}
     - run: deploy/release.sh checksums sign
-    # buildah, Helm and cosign read Docker's credentials.
+    # crane, Helm and cosign read Docker's credentials.
     - uses: docker/login-action@c94ce9fb468520275223c153574b00df6fe4bcc9 # v3.7.0
       with:
         registry: ${{ env.REGISTRY }}
