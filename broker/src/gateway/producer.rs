@@ -9,6 +9,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
 use broker_core::node::role::ReplicaRole;
+use broker_core::quota::MAX_DELAY;
 use config::broker::BrokerConfig;
 use grpc::code;
 use grpc::message::*;
@@ -22,6 +23,7 @@ use protocol::placement::OrderTopicQueueCounts;
 use protocol::send::SendHeader;
 use protocol::{EscapedHeaderText, RemotingCommand, request_code, response_code};
 use smallvec::SmallVec;
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 use super::messages::{self, TransactionId, ValidatedGrpcMessage, failed};
@@ -37,13 +39,14 @@ use crate::send::put::{
     MessageAppender, ProducerSendRequest, PutMessageBuffers, TransactionOrRecallHandle,
     wait_for_new_topic,
 };
-use crate::send::quotas::{SendNotAppendedReason, SendThrottleMode};
+use crate::send::quotas::{MAX_THROTTLED_BYTES, SendNotAppendedReason, SendThrottleMode};
 use crate::send::recall::{RecallRequest, recall};
 use crate::transaction::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
 
 /// Longest delay of a refusal while the master hands over. Clients repeat a send at once, and
 /// only twice.
 const HANDOVER_WAIT: Duration = Duration::from_millis(500);
+const EARLIER_SENDS_WAIT: &str = "[QUOTA]too many sends are waiting for a quota";
 
 thread_local! {
     /// Reused for the next message: those of the appender, and the properties as text.
@@ -57,13 +60,59 @@ struct GrpcSendAwaitingDurability {
     /// Success, or that no slave has the message.
     response_code: i32,
     bytes: usize,
-    /// How long a quota delays the response.
-    quota_delay: Duration,
     /// Set if the name servers may not know the topic yet.
     unregistered_topic: Option<Arc<Topic>>,
 }
 
-/// The bytes of a call, which count towards `maxInFlightBytesPerConnection` until it ends.
+/// Why nothing was appended.
+enum GrpcSendError {
+    Refused(Status),
+    /// See [`SendNotAppendedReason::Deferred`].
+    Deferred(Duration),
+}
+
+impl From<Status> for GrpcSendError {
+    fn from(status: Status) -> Self {
+        Self::Refused(status)
+    }
+}
+
+impl From<RequestError> for GrpcSendError {
+    fn from(refused: RequestError) -> Self {
+        Self::Refused(refused.into())
+    }
+}
+
+impl From<GrpcSendError> for Status {
+    fn from(error: GrpcSendError) -> Self {
+        match error {
+            GrpcSendError::Refused(status) => status,
+            GrpcSendError::Deferred(_) => busy().into(),
+        }
+    }
+}
+
+/// The state of a call that may have to wait for a quota.
+struct GrpcSendThrottle {
+    /// Holds later sends back until this one is appended, see [`GrpcSession::throttle_queue`].
+    turn: Option<OwnedMutexGuard<()>>,
+    deadline: Instant,
+    is_charged: bool,
+}
+
+impl GrpcSendThrottle {
+    /// For the first message that is appended.
+    fn mode(&self) -> SendThrottleMode {
+        if self.is_charged {
+            return SendThrottleMode::Resumed;
+        }
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        let waited_ms = MAX_DELAY.saturating_sub(left).as_millis() as u16;
+        SendThrottleMode::Deferred { waited_ms }
+    }
+}
+
+/// The bytes of a call, which count towards a limit of its session until it ends.
 struct InFlightBytesGuard<'a>(&'a AtomicUsize, usize);
 
 impl<'a> InFlightBytesGuard<'a> {
@@ -96,8 +145,7 @@ impl GrpcGateway {
         }
     }
 
-    /// Appends all messages, and then waits for them. `queues` are those of all groups, if they
-    /// decide about the queue.
+    /// `queues` are those of all groups, if they decide about the queue.
     pub(super) async fn send_to_own_group(
         &self,
         caller: &GrpcCaller,
@@ -105,6 +153,88 @@ impl GrpcGateway {
         queues: Option<&OrderTopicQueueCounts>,
         messages: Vec<Message>,
     ) -> Result<Vec<SendResultEntry>, Status> {
+        let topic = messages.first().and_then(|first| first.topic.as_ref());
+        let queue = topic.and_then(|topic| session.throttle_queue(&caller.principal, &topic.name));
+        if let Some(queue) = queue {
+            return Box::pin(self.send_throttled(&queue, caller, session, queues, messages)).await;
+        }
+        let stored = self.store(caller, session, queues, messages, None).await;
+        stored.map_err(Status::from)
+    }
+
+    /// Waits for a quota before it appends, so a call that is cancelled meanwhile stores nothing.
+    async fn send_throttled(
+        &self,
+        queue: &Arc<tokio::sync::Mutex<()>>,
+        caller: &GrpcCaller,
+        session: &Arc<GrpcSession>,
+        queues: Option<&OrderTopicQueueCounts>,
+        messages: Vec<Message>,
+    ) -> Result<Vec<SendResultEntry>, Status> {
+        // A send that is charged and then cancelled would use up the quota for nothing.
+        let in_time = caller.call.timeout().map(|timeout| timeout / 3 * 2);
+        let deadline = Instant::now() + in_time.unwrap_or(MAX_DELAY).min(MAX_DELAY);
+        let mut memory = None;
+        let turn = if let Ok(turn) = Arc::clone(queue).try_lock_owned() {
+            turn
+        } else {
+            memory = Some(self.reserve_for_throttling(session, &messages)?);
+            let turn = tokio::time::timeout_at(deadline, Arc::clone(queue).lock_owned()).await;
+            turn.map_err(|_| Status::new(code::TOO_MANY_REQUESTS, EARLIER_SENDS_WAIT))?
+        };
+        let mut throttle = GrpcSendThrottle {
+            turn: Some(turn),
+            deadline,
+            is_charged: false,
+        };
+        loop {
+            let stored = self.store(
+                caller,
+                session,
+                queues,
+                messages.clone(),
+                Some(&mut throttle),
+            );
+            let delay = match stored.await {
+                Err(GrpcSendError::Deferred(delay)) => delay,
+                stored => return stored.map_err(Status::from),
+            };
+            if memory.is_none() {
+                memory = Some(self.reserve_for_throttling(session, &messages)?);
+            }
+            throttle.is_charged = true;
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    /// Takes only spare memory, and little for each client, so that a quota slows nobody else.
+    fn reserve_for_throttling<'a>(
+        &self,
+        session: &'a GrpcSession,
+        messages: &[Message],
+    ) -> Result<(InFlightBytesGuard<'a>, MemoryReservation), Status> {
+        let refused = || Status::new(code::TOO_MANY_REQUESTS, EARLIER_SENDS_WAIT);
+        let bytes =
+            size_of_val(messages) + messages.iter().map(Message::encoded_len).sum::<usize>();
+        let earlier = session.throttled_bytes.load(Ordering::Relaxed);
+        if earlier > 0 && earlier + bytes > MAX_THROTTLED_BYTES {
+            return Err(refused());
+        }
+        let requests = &self.broker.node.memory.requests;
+        let memory = requests.try_reserve_spare(uncounted_bytes(messages));
+        let counted = InFlightBytesGuard::count(&session.throttled_bytes, bytes);
+        Ok((counted, memory.ok_or_else(refused)?))
+    }
+
+    /// Appends or forwards all messages, and then waits for them.
+    async fn store(
+        &self,
+        caller: &GrpcCaller,
+        session: &Arc<GrpcSession>,
+        queues: Option<&OrderTopicQueueCounts>,
+        messages: Vec<Message>,
+        throttle: Option<&mut GrpcSendThrottle>,
+    ) -> Result<Vec<SendResultEntry>, GrpcSendError> {
         let (broker, received) = (&self.broker, Instant::now());
         let may_wait = !is_serving_master(broker);
         let _memory = may_wait
@@ -113,15 +243,24 @@ impl GrpcGateway {
         let link = self
             .master_link(session, ForwardToMasterPolicy::Always)
             .await?;
-        if may_wait && queues.is_none() && self.placed_topic(&messages).is_some() {
+        let is_outdated = |topic: Arc<Topic>| {
+            queues.is_none() || throttle.is_some() && topic.order_queues() != queues
+        };
+        if (may_wait || throttle.is_some()) && self.placed_topic(&messages).is_some_and(is_outdated)
+        {
             let text = "this broker has only just learned which groups have this topic";
-            return Err(Status::new(code::HA_NOT_AVAILABLE, text));
+            return Err(Status::new(code::HA_NOT_AVAILABLE, text).into());
         }
         if let Some(link) = link {
+            drop(throttle.map(|throttle| throttle.turn.take()));
             let sending = self.send_all_to_master(&link, session, caller, queues, messages);
             return Ok(Box::pin(sending).await);
         }
         let mut entries = Vec::with_capacity(messages.len());
+        let first_mode = (throttle.as_deref()).map_or(
+            SendThrottleMode::Deferred { waited_ms: 0 },
+            GrpcSendThrottle::mode,
+        );
         let mut is_handing_over = false;
         let mut pending = SmallVec::<[GrpcSendAwaitingDurability; 1]>::new();
         {
@@ -138,13 +277,18 @@ impl GrpcGateway {
                     queues,
                     message,
                     entries.len(),
-                    !pending.is_empty(),
+                    if pending.is_empty() {
+                        first_mode
+                    } else {
+                        SendThrottleMode::RestOfBatch
+                    },
                 ) {
                     Ok((entry, appended)) => {
                         entries.push(entry);
                         pending.push(appended);
                     }
-                    Err(status) => {
+                    Err(deferred @ GrpcSendError::Deferred(_)) => return Err(deferred),
+                    Err(GrpcSendError::Refused(status)) => {
                         is_handing_over |= status.code == code::HA_NOT_AVAILABLE
                             && broker.store.writable().is_ok()
                             && broker.replicas.has_enough_in_sync()
@@ -154,12 +298,11 @@ impl GrpcGateway {
                 }
             }
         }
+        drop(throttle.map(|throttle| throttle.turn.take()));
         let bytes = pending.iter().map(|send| send.bytes).sum();
         let _in_flight = InFlightBytesGuard::count(&session.in_flight_bytes, bytes);
         self.group_commit.write().await;
-        let mut delay = Duration::ZERO;
         for mut send in pending {
-            delay = delay.max(send.quota_delay);
             if let Some(topic) = &send.unregistered_topic {
                 match Box::pin(wait_for_new_topic(broker, topic)).await {
                     Some(end) => {
@@ -176,9 +319,6 @@ impl GrpcGateway {
             broker.node.metrics.failed_sends.record(error.code);
             entries[send.response_entry_index] = failed(error.into());
         }
-        if !delay.is_zero() {
-            Box::pin(tokio::time::sleep_until(received + delay)).await;
-        }
         if is_handing_over && broker.node.elects_master() {
             let mut roles = broker.node.role.subscribe();
             let replaced = roles.wait_for(|role| role.role != ReplicaRole::Master);
@@ -187,17 +327,14 @@ impl GrpcGateway {
         Ok(entries)
     }
 
-    /// Counts messages that wait for another broker. Long requests are counted since they were
-    /// read.
+    /// Counts messages that wait for another broker.
     #[cold]
     pub(super) fn reserve_for_wait(
         &self,
         messages: &[Message],
     ) -> Result<MemoryReservation, RequestError> {
-        let encoded: usize = messages.iter().map(Message::encoded_len).sum();
-        let uncounted = if encoded <= SMALL_BYTES { encoded } else { 0 };
         let requests = &self.broker.node.memory.requests;
-        (requests.try_reserve(size_of_val(messages) + uncounted)).ok_or_else(busy)
+        (requests.try_reserve(uncounted_bytes(messages))).ok_or_else(busy)
     }
 
     pub(super) async fn send_all_to_master(
@@ -327,6 +464,12 @@ impl GrpcGateway {
     }
 }
 
+/// Long requests are counted in the budget since they were read.
+fn uncounted_bytes(messages: &[Message]) -> usize {
+    let encoded: usize = messages.iter().map(Message::encoded_len).sum();
+    size_of_val(messages) + if encoded <= SMALL_BYTES { encoded } else { 0 }
+}
+
 /// A request must have messages, and all of one topic.
 fn check_batch(messages: &[Message]) -> Result<(), Status> {
     fn name(message: &Message) -> Option<&str> {
@@ -383,8 +526,7 @@ pub(super) fn check_message(
     Ok(sent)
 }
 
-/// Checks a message and appends it. `entry` is its index in the request, and `is_rest_of_batch`
-/// says that an earlier message of the request was appended.
+/// Checks a message and appends it. `entry` is its index in the request.
 fn append(
     appender: &MessageAppender<'_>,
     session: &Arc<GrpcSession>,
@@ -392,8 +534,8 @@ fn append(
     queues: Option<&OrderTopicQueueCounts>,
     mut message: Message,
     entry: usize,
-    is_rest_of_batch: bool,
-) -> Result<(SendResultEntry, GrpcSendAwaitingDurability), Status> {
+    throttle_mode: SendThrottleMode,
+) -> Result<(SendResultEntry, GrpcSendAwaitingDurability), GrpcSendError> {
     let broker = appender.broker;
     let name = topic_of(message.topic.take())?;
     let queue_id = owner::queue_id(queues, &message);
@@ -422,26 +564,23 @@ fn append(
             uses_max_reconsume_times: false,
             connection_in_flight_bytes: session.in_flight_bytes.load(Ordering::Relaxed),
             quota_permits: &session.quota_permits,
-            throttle_mode: if is_rest_of_batch {
-                SendThrottleMode::RestOfBatch
-            } else {
-                SendThrottleMode::DelayedResponse
-            },
+            throttle_mode,
         })?;
         if session.add_publication(principal, &name) {
             // Otherwise nobody could be asked for a transaction until the next heartbeat.
             session.register(principal)?;
         }
         let ack_epoch = broker.pending_send_acks.epoch();
-        let stored = appender.put(buffers, &request).map_err(|rejection| {
-            broker.node.metrics.failed_sends.record(match &rejection {
-                SendNotAppendedReason::Refused(refused) => refused.code,
-                SendNotAppendedReason::Deferred(_) => response_code::SYSTEM_BUSY,
-            });
-            match rejection {
-                _ if broker.metadata.topics.is_system_topic(&name) => system_topic(),
-                SendNotAppendedReason::Refused(refused) => refused.into(),
-                SendNotAppendedReason::Deferred(_) => busy().into(),
+        let stored = appender.put(buffers, &request);
+        let stored = stored.map_err(|rejection| match rejection {
+            SendNotAppendedReason::Deferred(delay) => GrpcSendError::Deferred(delay),
+            SendNotAppendedReason::Refused(refused) => {
+                broker.node.metrics.failed_sends.record(refused.code);
+                if broker.metadata.topics.is_system_topic(&name) {
+                    system_topic().into()
+                } else {
+                    refused.into()
+                }
             }
         })?;
         drop(request);
@@ -468,7 +607,6 @@ fn append(
                 pending_ack_table_epoch: ack_epoch,
             },
             response_code: stored.response_code,
-            quota_delay: stored.quota_delay,
             bytes: sent.body.len() + properties.len(),
             unregistered_topic: (!stored.was_topic_known_to_namesrv)
                 .then(|| Arc::clone(&stored.topic)),

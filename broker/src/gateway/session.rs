@@ -198,6 +198,10 @@ pub(super) struct GrpcSession {
     is_open: AtomicBool,
     /// Bytes of its sends that are not answered yet.
     pub(super) in_flight_bytes: AtomicUsize,
+    /// Bytes of its sends that wait for a quota.
+    pub(super) throttled_bytes: AtomicUsize,
+    /// By topic. An entry is alive while a send uses it.
+    throttle_queues: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     pub(super) forwarder: Mutex<PerClientMasterForwarder>,
     /// `forwarder` may have a link. Otherwise a master need not lock it.
     pub(super) has_forwarded_to_master: AtomicBool,
@@ -282,6 +286,8 @@ impl GrpcSession {
             in_flight_bytes: AtomicUsize::new(0),
             forwarder: Mutex::default(),
             has_forwarded_to_master: AtomicBool::new(false),
+            throttled_bytes: AtomicUsize::new(0),
+            throttle_queues: Mutex::default(),
             lite_subscription_lock: tokio::sync::Mutex::default(),
             other_master_connections: MasterConnectionsByBrokerName::for_client(group_links),
             receive_round_robin_counter: AtomicUsize::new(0),
@@ -354,6 +360,31 @@ impl GrpcSession {
             *body = memory.attach(std::mem::take(body));
         }
         Some(command)
+    }
+
+    /// The fair lock that keeps sends to this topic in order. `None` if they have no quota, and
+    /// none waits.
+    pub(super) fn throttle_queue(
+        &self,
+        principal: &Principal,
+        topic: &str,
+    ) -> Option<Arc<tokio::sync::Mutex<()>>> {
+        let mut queues = self.throttle_queues.lock();
+        if let Some(queue) = queues.get(topic).and_then(Weak::upgrade) {
+            return Some(queue);
+        }
+        let topics = self.broker.metadata.topics.table();
+        let has_topic_quota = || {
+            topics
+                .get(topic)
+                .is_some_and(|t| !t.quotas(None).is_empty())
+        };
+        (principal.quota().is_some() || has_topic_quota()).then(|| {
+            let queue = Arc::default();
+            queues.retain(|_, queue| queue.strong_count() > 0);
+            queues.insert(topic.to_owned(), Arc::downgrade(&queue));
+            queue
+        })
     }
 
     /// Notes that the client sends to a topic, if it may and there is room. Returns whether that is

@@ -24,10 +24,8 @@ use super::handler::RequestError;
 use super::{BACKPRESSURE_PAUSE, RemotingConnectionState, RequestDispatcher, forward, namespace};
 use crate::authorization::Principal;
 use crate::request_error::busy;
-use crate::send::quotas::SendThrottleMode;
+use crate::send::quotas::{MAX_THROTTLED_BYTES, SendThrottleMode};
 
-/// With this much in its queues, a connection's further sends to their topics are refused.
-const MAX_BYTES_PER_CONNECTION: usize = 4 << 20;
 /// How late a send that was charged may still be stored, for example after a change of the master.
 const MAX_LATENESS: Duration = Duration::from_millis(250);
 /// What a queued send takes besides its frame.
@@ -205,7 +203,7 @@ impl ThrottledSends {
         let (is_oneway, now) = (request.header.is_oneway(), Instant::now());
         let weight = request.frame_len + SEND_OVERHEAD_BYTES;
         let memory = match is_oneway {
-            _ if delay.is_none() && self.bytes >= MAX_BYTES_PER_CONNECTION => None,
+            _ if delay.is_none() && self.bytes >= MAX_THROTTLED_BYTES => None,
             true => broker.pools.throttled_oneway_sends.try_reserve(weight),
             false => forward::reserve(broker, connection, weight),
         };

@@ -15,6 +15,9 @@ use super::put::ProducerSendRequest;
 use crate::authorization::Authorized;
 use crate::request_error::RequestError;
 
+/// With this much waiting, further sends of a connection or gRPC client that would wait are refused.
+pub(crate) const MAX_THROTTLED_BYTES: usize = 4 << 20;
+
 /// How the caller slows down a send that is over a quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SendThrottleMode {
@@ -27,7 +30,7 @@ pub(crate) enum SendThrottleMode {
     Oneway,
     /// The send has been charged and has waited.
     Resumed,
-    /// It delays the response. This is for calls that have a task of their own.
+    /// It delays the response. This is for replies, which are delivered before they are stored.
     DelayedResponse,
     /// Not at all: the message belongs to the same batch as one that was admitted.
     RestOfBatch,

@@ -72,6 +72,8 @@ pub(crate) struct GrpcTestClient {
     namespace: &'static str,
     /// Values of `x-mq-date-time` and `authorization`.
     signed: Option<(&'static str, String)>,
+    /// Value of `grpc-timeout`.
+    pub(crate) timeout: Option<Duration>,
 }
 
 type TelemetryStream = tonic::Streaming<TelemetryCommand>;
@@ -91,6 +93,7 @@ impl GrpcTestClient {
             user_agent: ("GO", "5.1.4"),
             namespace: "",
             signed: None,
+            timeout: None,
         }
     }
 
@@ -109,6 +112,9 @@ impl GrpcTestClient {
 
     fn request<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
+        if let Some(timeout) = self.timeout {
+            request.set_timeout(timeout);
+        }
         let headers = request.metadata_mut();
         headers.insert("x-mq-client-id", self.id.parse().unwrap());
         let (language, version) = self.user_agent;

@@ -178,13 +178,17 @@ fn pull(offset: i64, suspend_ms: u64) -> RemotingCommand {
 
 /// The status of a gRPC call with this many messages for `T`.
 async fn grpc_send(client: &GrpcTestClient, messages: usize) -> i32 {
+    grpc_send_to(client, "T", messages, 1).await
+}
+
+async fn grpc_send_to(client: &GrpcTestClient, topic: &str, messages: usize, bytes: usize) -> i32 {
     let message = Message {
-        topic: Some(Resource::named("T")),
+        topic: Some(Resource::named(topic)),
         system_properties: Some(SystemProperties {
             message_id: "01".to_owned(),
             ..SystemProperties::default()
         }),
-        body: "x".into(),
+        body: vec![b'x'; bytes].into(),
         ..Message::default()
     };
     let request = SendMessageRequest {
@@ -309,6 +313,76 @@ async fn only_oneway_sends_outlast_their_connection() {
     assert_eq!(rig.stored("T"), 2);
     eventually("the oneway sends", async || rig.stored("T") == 4).await;
     assert_eq!(body_lengths(&rig).await, [1, 2, 4, 5]);
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn limited_grpc_sends_keep_their_order_and_a_cancelled_one_is_not_stored() {
+    let rig = QuotaFixture::start().await;
+    rig.limit("T", &[(MessagesIn, 1)]).await;
+    let grpc = rig.grpc("noisy", "a").await;
+    let send = |length| grpc_send_to(&grpc, "T", 1, length);
+    for length in [1, 2] {
+        assert_eq!(send(length).await, grpc_code::OK);
+    }
+    let charged = async |count| {
+        let is_charged = async || rig.metric("charged_total", MessagesIn) == count;
+        eventually("the send waits", is_charged).await;
+    };
+    tokio::select! {
+        code = send(3) => panic!("it has not waited: {code}"),
+        () = charged(3.0) => {}
+    }
+    rig.pass(1_000);
+    let later = async {
+        charged(4.0).await;
+        assert_eq!(grpc_send_to(&grpc, "U", 1, 1).await, grpc_code::OK);
+        assert_eq!(rig.stored("T"), 2);
+        rig.limit("T", &[]).await;
+        send(5).await
+    };
+    assert_eq!(tokio::join!(send(4), later), (grpc_code::OK, grpc_code::OK));
+    assert_eq!(body_lengths(&rig).await, [1, 2, 4, 5]);
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn concurrent_grpc_sends_are_refused_after_the_longest_wait() {
+    let rig = QuotaFixture::start().await;
+    rig.limit("T", &[(MessagesIn, 5)]).await;
+    let (grpc, begun) = (rig.grpc("noisy", "a").await, Instant::now());
+    let codes = join_all((1..=30).map(|length| grpc_send_to(&grpc, "T", 1, length))).await;
+    assert!(begun.elapsed() < Duration::from_millis(2_200));
+    let acknowledged = codes
+        .iter()
+        .take_while(|code| **code == grpc_code::OK)
+        .count();
+    assert!((9..=10).contains(&acknowledged), "{codes:?}");
+    let refused = &codes[acknowledged..];
+    assert!(
+        refused
+            .iter()
+            .all(|code| *code == grpc_code::TOO_MANY_REQUESTS)
+    );
+    assert_eq!(body_lengths(&rig).await, Vec::from_iter(1..=acknowledged));
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn the_waits_of_grpc_sends_are_bounded_by_their_deadline_and_their_bytes() {
+    let rig = QuotaFixture::start().await;
+    rig.limit("T", &[(MessagesIn, 100)]).await;
+    let mut grpc = rig.grpc("noisy", "a").await;
+    assert_eq!(grpc_send(&grpc, 130).await, grpc_code::OK);
+    grpc.timeout = Some(Duration::from_millis(300));
+    assert_eq!(grpc_send(&grpc, 1).await, grpc_code::TOO_MANY_REQUESTS);
+    assert_eq!(rig.metric("charged_total", MessagesIn), 130.0);
+
+    grpc.timeout = None;
+    let mut codes = join_all((0..5).map(|_| grpc_send_to(&grpc, "T", 1, 900 << 10))).await;
+    codes.retain(|code| *code != grpc_code::OK);
+    assert_eq!(codes, [grpc_code::TOO_MANY_REQUESTS]);
+    assert_eq!(rig.stored("T"), 134);
     rig.broker.shutdown().await;
 }
 

@@ -17,6 +17,7 @@ fn beside(client: &GrpcTestClient, id: &'static str, user: &str) -> GrpcTestClie
         user_agent: client.user_agent,
         namespace: "",
         signed: signed(DATE, user),
+        timeout: None,
     }
 }
 
