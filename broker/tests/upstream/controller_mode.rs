@@ -89,6 +89,23 @@ impl ControllerGroup {
         NameServer::start(config).await.unwrap()
     }
 
+    /// Starts Apache's servers on the stores, and waits until this member leads the other one.
+    async fn start_apache_again(&self, master: usize) -> [ServerProcess; 3] {
+        let (scene, slave) = (&self.scene, 1 - master);
+        let name_server = scene.start_java_name_server(VERSION, &self.name_server_conf);
+        let leader = scene.start_java(VERSION, &self.confs[master]);
+        let follower = scene.start_java(VERSION, &self.confs[slave]);
+        scene.sent(&self.addresses[master], 0, "back", "").await;
+        self.elected(master, 2).await;
+        // Pulls from Apache's slave would fail now and then: it deletes all topics to copy them.
+        until("the slave has the whole log", async || {
+            let end = scene.end_of_log(&self.addresses[master]).await;
+            end.is_some() && end == scene.end_of_log(&self.addresses[slave]).await
+        })
+        .await;
+        [name_server, leader, follower]
+    }
+
     /// Waits until the group's status in our controller meets a condition, and returns it.
     async fn status_when(
         &self,
@@ -108,6 +125,7 @@ impl ControllerGroup {
     }
 }
 
+/// Our master is the member that was Apache's slave.
 pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     let group = ControllerGroup::new(scene);
     let (scene, [first, second]) = (&group.scene, &group.addresses);
@@ -168,19 +186,46 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     compare_stores(&group.confs[1], &group.confs[0]).unwrap();
 
     // Apache's controller still has its own state, in which only the second member is in sync.
-    let _name_server = scene.start_java_name_server(VERSION, &group.name_server_conf);
-    let _master = scene.start_java(VERSION, &group.confs[1]);
-    let _slave = scene.start_java(VERSION, &group.confs[0]);
-    scene.sent(second, 0, "back", "").await;
-    group.elected(1, 2).await;
-    // Pulls from Apache's slave would fail now and then: it deletes all topics to copy them.
-    until("the slave has the whole log", async || {
-        let end = scene.end_of_log(second).await;
-        end.is_some() && end == scene.end_of_log(first).await
-    })
-    .await;
+    let _servers = group.start_apache_again(1).await;
     verify(&load, second).await;
     let at_last = scene.messages(second).await;
     assert!(of_both.iter().all(|(at, m)| at_last.get(at) == Some(m)));
     format!("Apache's master serves {} messages again", at_last.len())
+}
+
+/// Both moves happen under load, and the same member stays master.
+pub(crate) async fn moved_under_load(scene: MixedCluster) -> String {
+    let group = ControllerGroup::new(scene);
+    let (scene, [first, second]) = (&group.scene, &group.addresses);
+    let name_server = scene.start_java_name_server(VERSION, &group.name_server_conf);
+    let master = scene.start_java(VERSION, &group.confs[0]);
+    group.elected(0, 1).await;
+    let slave = scene.start_java(VERSION, &group.confs[1]);
+    group.elected(0, 2).await;
+    scene.fill(first, "a", MESSAGES).await;
+    let load = scene.in_flight_load(VERSION);
+    let stop = async {
+        slave.stop().await;
+        group.elected(0, 1).await;
+        master.stop().await;
+        name_server.stop().await;
+    };
+    load.during(first, stop).await;
+
+    let name_server = group.start_our_name_server().await;
+    let [master, slave] = group.confs.each_ref().map(|conf| scene.start_ours(conf));
+    group.elected(0, 2).await;
+    verify(&load, first).await;
+    scene.same(first, second).await;
+    let close = async {
+        name_server.shutdown().await;
+        master.stop().await;
+        slave.stop().await;
+    };
+    load.during(first, close).await;
+    compare_stores(&group.confs[0], &group.confs[1]).unwrap();
+
+    let _servers = group.start_apache_again(0).await;
+    verify(&load, first).await;
+    "nothing was lost in either move".to_owned()
 }

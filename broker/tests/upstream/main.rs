@@ -61,6 +61,12 @@ async fn run() {
             in_turn(Box::pin(controller_mode::taken_over(scene))),
         ));
     }
+    if let Some(scene) = scene("a 5.3.3 group in controller mode moves in and back under load") {
+        scenarios.push((
+            scene.name.clone(),
+            in_turn(Box::pin(controller_mode::moved_under_load(scene))),
+        ));
+    }
     for version in ["4.9.7", "5.3.3"] {
         if let Some(scene) = scene(&format!("our slave follows a {version} master")) {
             scenarios.push((
