@@ -265,7 +265,8 @@ impl Cluster {
             sent += i64::from(response.is_ok_and(|r| r.code == response_code::SUCCESS));
             if let Some(percent) = consumed_percent {
                 let (topic, offset) = (TOPIC, sent * percent / 100);
-                let _ = (self.admin)
+                let _ = self
+                    .admin
                     .update_consumer_offset(master, GROUP, topic, 0, offset)
                     .await;
             }
@@ -526,10 +527,10 @@ async fn a_slow_consumer() {
         })
         .await;
     }
-    (cluster
+    cluster
         .admin
         .update_consumer_offset(&master, GROUP, TOPIC, 0, 0)
-        .await)
+        .await
         .unwrap();
     let sentence = "The consumer group billing is slower than its producers";
     let signals = Signals {

@@ -73,7 +73,9 @@ impl<'a> BacklogScanner<'a> {
             });
         };
         let store = &self.broker.store;
-        let start = (store.min_offset(topic, queue_id)).clamp(offsets.start, offsets.end);
+        let start = store
+            .min_offset(topic, queue_id)
+            .clamp(offsets.start, offsets.end);
         let allowed = (self.remaining_entries.get() / SHARE_OF_REST)
             .clamp(MIN_ENTRIES_PER_BACKLOG, MAX_ENTRIES_PER_BACKLOG);
         let runs = &self.broker.clients.filtered_runs;
@@ -86,7 +88,8 @@ impl<'a> BacklogScanner<'a> {
             }
         }
         let count = allowed.min(offsets.end - next);
-        (self.remaining_entries).set(self.remaining_entries.get() - count);
+        self.remaining_entries
+            .set(self.remaining_entries.get() - count);
         let entries = store.query_consume_queue(topic, queue_id, next, count as usize)?;
         let is_wanted = entries.iter().map(|(_, _, tag)| hashes.contains(tag));
         let backlog = estimate(next..offsets.end, is_wanted);

@@ -509,7 +509,10 @@ impl Broker {
         } else {
             self.ha.retire(state, deadline).await;
         }
-        (state.clients.forwarding).set_last_master(state.node.is_master());
+        state
+            .clients
+            .forwarding
+            .set_last_master(state.node.is_master());
         let mut unregistered = std::pin::pin!(state.node.registrar.stop());
         if tokio::time::timeout_at(deadline, &mut unregistered)
             .await

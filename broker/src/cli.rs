@@ -267,7 +267,9 @@ fn take_sample_config(options: &mut BrokerArgs) -> Vec<(&'static str, &'static s
 /// If this user may not write it.
 pub fn check_store(settings: &BrokerSettings) -> Result<(), UnwritablePath> {
     let root = storage::absolute(&settings.store_root);
-    let log = (settings.commit_log_path.as_deref())
+    let log = settings
+        .commit_log_path
+        .as_deref()
         .map_or_else(|| root.join("commitlog"), storage::absolute);
     // A start as root leaves files that another user cannot write.
     for path in [&root, &log, &root.join("config"), &root.join("lock")] {

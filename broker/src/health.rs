@@ -57,7 +57,10 @@ pub(crate) fn replica_counts(context: &BrokerContext) -> ReplicaCounts {
         let (required, state) = (required_replicas(&broker.node.config()), status.state);
         let is_in_set = |id: &u64| state.as_ref().is_some_and(|s| s.in_sync.contains(id));
         // The controller removes a member from the set only later, or not at all if it is needed.
-        let mut following: Vec<_> = (broker.replicas.slaves().iter())
+        let mut following: Vec<_> = broker
+            .replicas
+            .slaves()
+            .iter()
             .filter(|slave| is_responsive(broker, slave))
             .filter_map(|slave| slave.replica_id.filter(is_in_set))
             .collect();
@@ -88,10 +91,10 @@ fn with_fixed_roles(broker: &BrokerState) -> ReplicaCounts {
         policy.in_sync_replicas
     };
     let slaves = broker.replicas.slaves();
-    let in_sync = 1
-        + (slaves.iter())
-            .filter(|slave| ha::is_in_sync(broker, slave) && is_responsive(broker, slave))
-            .count();
+    let in_sync = 1 + slaves
+        .iter()
+        .filter(|slave| ha::is_in_sync(broker, slave) && is_responsive(broker, slave))
+        .count();
     let expected = match config.total_replicas {
         ..=1 => 1 + broker.replicas.recent_slave_count(),
         total => total.unsigned_abs() as usize,

@@ -97,7 +97,9 @@ async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
     let request = RemotingCommand::request(request_code::GET_ORDER_QUEUES)
         .with_ext(HAS_CHANGED, announces.to_string());
     let calls = masters.values().map(|address| {
-        (broker.other_masters_client).invoke(address, request.clone(), FORWARD_TIMEOUT)
+        broker
+            .other_masters_client
+            .invoke(address, request.clone(), FORWARD_TIMEOUT)
     });
     let responses = join_all(calls).await;
     let is_complete = is_registered && responses.iter().all(Result::is_ok);

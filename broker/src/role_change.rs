@@ -108,7 +108,10 @@ async fn force_rebalance(broker: &BrokerState) {
 async fn may_rebalance(broker: &BrokerState, name: &str, group: &ConsumerGroup) -> bool {
     let (clients, metadata) = (&broker.clients, &broker.metadata);
     let is_notified = broker.node.config().notify_consumer_ids_changed_enable
-        && (metadata.groups.find(name)).is_some_and(|g| g.notify_consumer_ids_changed_enable);
+        && metadata
+            .groups
+            .find(name)
+            .is_some_and(|g| g.notify_consumer_ids_changed_enable);
     let members = group.members();
     if !is_notified
         || group.is_pull()

@@ -26,7 +26,8 @@ fn uncounted_bytes(rig: &TestBroker) -> usize {
     let pools = rig.broker.state.node.memory.pools();
     let counted: usize = pools.iter().map(|(_, pool)| pool.used()).sum();
     let heap = ALLOCATOR.stats();
-    (heap.bytes_allocated).saturating_sub(heap.bytes_deallocated + counted)
+    heap.bytes_allocated
+        .saturating_sub(heap.bytes_deallocated + counted)
 }
 
 fn signed_frame(user: &str, mut request: RemotingCommand) -> Vec<u8> {
@@ -70,7 +71,9 @@ fn large_requests() -> Vec<(String, RemotingCommand)> {
     ] {
         let fields = usual.ext_fields.iter();
         for (name, value) in fields.filter(|(_, value)| value.parse::<i64>().is_err()) {
-            let large = (usual.clone()).with_ext(name, value.clone() + &"x".repeat(LARGE_BYTES));
+            let large = usual
+                .clone()
+                .with_ext(name, value.clone() + &"x".repeat(LARGE_BYTES));
             requests.push((format!("{name} of request {}", usual.code), large));
         }
     }

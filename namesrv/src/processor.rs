@@ -131,7 +131,9 @@ impl NamesrvRequestProcessor {
             return Ok(());
         };
         if !self.state.config.load().enable_namespace_v2 {
-            (self.state.ignored_namespaces).record(name, connection.peer());
+            self.state
+                .ignored_namespaces
+                .record(name, connection.peer());
             return Ok(());
         }
         let Some(topic) = command.ext("topic").filter(|topic| !is_shared_topic(topic)) else {
@@ -142,7 +144,8 @@ impl NamesrvRequestProcessor {
             let routes = self.state.routes.read();
             // Clients find the brokers of a cluster through its name, and through its reply topic.
             let cluster = topic.strip_suffix(REPLY_TOPIC_SUFFIX).unwrap_or(topic);
-            (namespace.topic_candidates(topic))
+            namespace
+                .topic_candidates(topic)
                 .find(|candidate| routes.has_topic(candidate))
                 .or_else(|| routes.has_cluster(cluster).then(|| topic.to_owned()))
         } else {

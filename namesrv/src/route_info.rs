@@ -338,7 +338,9 @@ impl RouteInfoManager {
                 .filter(|t| *t > 0)
                 .unwrap_or(DEFAULT_BROKER_EXPIRED_MS),
             data_version: r.data_version,
-            connection: (self.live_brokers.get(&key))
+            connection: self
+                .live_brokers
+                .get(&key)
                 .map_or(r.connection, |l| l.connection.max(r.connection)),
             ha_server_addr: r.ha_server_addr.clone(),
             grpc_port: r.grpc_port,
@@ -839,7 +841,8 @@ impl RouteInfoManager {
     /// The groups that took messages, and of which no broker is registered any more.
     /// [`Self::wipe_write_perm`] forgets one.
     pub fn missing_broker_groups(&self) -> Vec<String> {
-        (self.expected_broker_groups.iter())
+        self.expected_broker_groups
+            .iter()
             .filter(|name| !self.broker_groups.contains_key(*name))
             .take(MAX_MISSING_BROKER_GROUPS)
             .cloned()

@@ -81,7 +81,9 @@ impl HealthCheck for NamesrvHealthCheck {
     fn metrics(&self) -> String {
         let state = &self.state;
         let sizes = state.routes.read().sizes();
-        let mut page = (state.metrics).page(sizes, &state.config.load().config_hash, &state.tls);
+        let mut page = state
+            .metrics
+            .page(sizes, &state.config.load().config_hash, &state.tls);
         let missing = state.routes.read().missing_broker_groups().into_iter();
         page.gauges(
             "rocketmq_namesrv_group_missing",

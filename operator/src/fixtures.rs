@@ -357,7 +357,9 @@ impl FakeKube {
                         continue;
                     }
                     None if state.is_at_quota() => {
-                        (state.no_pods).insert(key.2.clone(), bad_changes::OVER_QUOTA.to_owned());
+                        state
+                            .no_pods
+                            .insert(key.2.clone(), bad_changes::OVER_QUOTA.to_owned());
                         continue;
                     }
                     None => {
@@ -373,7 +375,9 @@ impl FakeKube {
             // A StatefulSet was deleted without them, and no successor has adopted them.
             if plural == "pods"
                 && pod["metadata"]["ownerReferences"] == json!([])
-                && !(state.objects).contains_key(&key("statefulsets", &split_pod_name(name).0))
+                && !state
+                    .objects
+                    .contains_key(&key("statefulsets", &split_pod_name(name).0))
             {
                 keep.insert(name.clone());
             }
@@ -462,7 +466,10 @@ impl FakeKube {
             parts.method == Method::PATCH && kind == plural && Some(own.as_str()) == name
         };
         if body.get("data").is_some()
-            && (state.objects.iter()).any(|(key, o)| is_patched(key) && o["immutable"] == true)
+            && state
+                .objects
+                .iter()
+                .any(|(key, o)| is_patched(key) && o["immutable"] == true)
         {
             return failure(422, "data: the field is immutable");
         }
@@ -1207,7 +1214,7 @@ impl ClusterAdmin for FakeKube {
                 Some((
                     name.clone(),
                     ObservedServerStatus {
-                        inventory: (report.inventory.filter(|_| with_inventory)).map(|mut own| {
+                        inventory: report.inventory.filter(|_| with_inventory).map(|mut own| {
                             own.users.retain(|_, _| with_users);
                             own.readers.retain(|_, _| with_readers);
                             Arc::new(own)

@@ -217,7 +217,8 @@ fn run_arguments(args: &[OsString]) -> ExitCode {
     };
     let (global, needs_brokers) = (cli.global.clone(), cli.command.needs_registered_brokers());
     let result = run(cli).map_err(|error| {
-        let is_unanswered = (error.chain())
+        let is_unanswered = error
+            .chain()
             .any(|cause| matches!(cause.downcast_ref(), Some(AdminError::Invoke(_))));
         let reason = (needs_brokers && !is_unanswered).then(|| missing_brokers(&global));
         reason.flatten().unwrap_or(error)

@@ -82,7 +82,8 @@ fn the_example_runs_as_its_comment_says() {
         advertised_ip: "",
     };
     let text = fs::read_to_string(&project.file).unwrap();
-    let commands: Vec<&str> = (text.lines())
+    let commands: Vec<&str> = text
+        .lines()
         .filter_map(|line| line.strip_prefix("#   docker compose ")?.split('#').next())
         .collect();
     let [up, list, send, consume, down] = commands[..] else {

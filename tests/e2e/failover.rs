@@ -58,7 +58,9 @@ pub(crate) async fn promote_on(
         .context("no broker is there")?;
     let member = u64::try_from(names::ordinal_of(&pod).context("no ordinal")?)? + 1;
     let name_servers = space.pods(name, "namesrv").await?;
-    let ip = (name_servers.values()).find_map(|pod| pod.status.as_ref()?.pod_ip.as_ref());
+    let ip = name_servers
+        .values()
+        .find_map(|pod| pod.status.as_ref()?.pod_ip.as_ref());
     let address = format!("{}:9876", ip.context("no name server")?);
     let admin = AdminClient::new(RemotingClient::new(ClientConfig::default()), &address);
     wait_until("a switchover", async || {
@@ -104,8 +106,9 @@ pub(crate) async fn a_slave_takes_over_from_a_lost_machine(space: TestNamespace)
     let (master, node) = promote_on(&space, "demo", |node| node != survivor).await?;
     let number = node.strip_prefix("node").with_context(|| node.clone())?;
     clients.produce(NAMESRV, "kept", KEPT).await?;
-    let mut flow =
-        (with_first_routes(&clients).start_traffic(JAVA[1], NAMESRV, "power", RATE)).await?;
+    let mut flow = with_first_routes(&clients)
+        .start_traffic(JAVA[1], NAMESRV, "power", RATE)
+        .await?;
     flow.phase().await?;
 
     let prediction = NodeLossPrediction::ask(&space, "demo", &node).await?;

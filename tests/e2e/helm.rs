@@ -17,7 +17,9 @@ use crate::scenarios::cluster;
 const HELM4: &str = "E2E_HELM4";
 
 pub(crate) fn needs_helm4(_: &TestEnvironment) -> Option<String> {
-    (env::var_os(HELM4).is_none()).then(|| format!("{HELM4} does not name a Helm 4"))
+    env::var_os(HELM4)
+        .is_none()
+        .then(|| format!("{HELM4} does not name a Helm 4"))
 }
 
 /// `--wait` ends only when the pods have the change, and fails for one that cannot become ready.

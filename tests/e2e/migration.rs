@@ -129,7 +129,9 @@ async fn delete_old_pod(space: &TestNamespace) -> Result<()> {
 
 async fn pod_ip(space: &TestNamespace, pod: &str) -> Result<String> {
     let status = space.get::<Pod>(pod).await?.status;
-    (status.and_then(|status| status.pod_ip)).context("no address")
+    status
+        .and_then(|status| status.pod_ip)
+        .context("no address")
 }
 
 async fn verify(load: &InFlightLoad, master: &str) -> Result<()> {

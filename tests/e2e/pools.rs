@@ -22,7 +22,9 @@ async fn second_class(space: &TestNamespace) -> Result<String> {
     let api = Api::<StorageClass>::all(space.world.client.clone());
     let mut classes = api.list(&ListParams::default()).await?.into_iter();
     let is_default = |class: &StorageClass| {
-        (class.annotations()).contains_key("storageclass.kubernetes.io/is-default-class")
+        class
+            .annotations()
+            .contains_key("storageclass.kubernetes.io/is-default-class")
     };
     let default = classes.find(is_default).context("no default class")?;
     let (name, mut copy) = (
@@ -68,7 +70,9 @@ async fn move_to(
 ) -> Result<()> {
     let class = second_class(space).await?;
     pool["storage"] = json!({"storageClassName": class, "size": "2Gi"});
-    (space.patch("demo", &json!({"spec": {"broker": {"pools": [pool]}}}))).await?;
+    space
+        .patch("demo", &json!({"spec": {"broker": {"pools": [pool]}}}))
+        .await?;
     space.wait_ready("demo").await?;
     wait_until("only claims of the new class", async || {
         let labels = "rocketcluster.io/component=broker";

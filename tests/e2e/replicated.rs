@@ -60,7 +60,9 @@ fn election_term(cluster: &RocketCluster) -> i64 {
 /// Whether exactly so many brokers are requested, and all are ready.
 fn has_ready_brokers(cluster: &RocketCluster, count: usize) -> bool {
     let count = i32::try_from(count).ok();
-    (cluster.status.as_ref())
+    cluster
+        .status
+        .as_ref()
         .is_some_and(|s| s.desired_brokers == count && s.ready_brokers == count)
 }
 

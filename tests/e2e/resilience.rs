@@ -59,10 +59,11 @@ impl NodeLossPrediction {
     /// Waits until exactly the predicted groups take a message. The node must be down.
     pub(crate) async fn check(&self, space: &TestNamespace) -> Result<()> {
         let groups = self.report["groups"].as_array().context("no groups")?;
-        let predicted: BTreeSet<String> =
-            (groups.iter().filter(|group| group["takesSends"] == true))
-                .filter_map(|group| Some(group["name"].as_str()?.to_owned()))
-                .collect();
+        let predicted: BTreeSet<String> = groups
+            .iter()
+            .filter(|group| group["takesSends"] == true)
+            .filter_map(|group| Some(group["name"].as_str()?.to_owned()))
+            .collect();
         let admin = RemotingClusterAdmin::default();
         wait_until("the prediction to come true", async || {
             let mut working = BTreeSet::new();

@@ -68,7 +68,7 @@ pub(crate) async fn images_are_pinned_by_digest(space: TestNamespace) -> Result<
     for (field, pod) in pods {
         let pod = json!(space.get::<Pod>(pod).await?);
         let id = pod["status"]["containerStatuses"][0]["imageID"].as_str();
-        let (_, digest) = (id.and_then(|id| id.split_once('@'))).context("no digest")?;
+        let (_, digest) = id.and_then(|id| id.split_once('@')).context("no digest")?;
         digests[field] = json!(digest);
     }
     let image = json!({"spec": {"image": {"tag": "label", "digests": digests}}});

@@ -37,7 +37,9 @@ pub(crate) async fn a_deleted_namespace_leaves_its_messages(space: TestNamespace
     })
     .await?;
     clients.produce(NAMESRV, "c-kept", MESSAGES).await?;
-    (space.kubectl(&["delete", "namespace", &tenant.name, "--timeout=15m"])).await?;
+    space
+        .kubectl(&["delete", "namespace", &tenant.name, "--timeout=15m"])
+        .await?;
     clients.consume(NAMESRV, "c-kept", MESSAGES).await.map(drop)
 }
 

@@ -190,12 +190,18 @@ fn every_page_and_section_that_is_named_outside_of_the_site_exists() {
             continue;
         }
         let is_text = |end: &str| ["md", "rs", "yaml", "yml", "sh", "html"].contains(&end);
-        if !(path.extension().and_then(|end| end.to_str())).is_some_and(is_text) {
+        if !path
+            .extension()
+            .and_then(|end| end.to_str())
+            .is_some_and(is_text)
+        {
             continue;
         }
         for found in mention.captures_iter(&fs::read_to_string(&path).unwrap()) {
             let exists = pages.get(&found[1]).is_some_and(|page| {
-                (found.get(2)).is_none_or(|a| anchors(page).iter().any(|own| own == a.as_str()))
+                found
+                    .get(2)
+                    .is_none_or(|a| anchors(page).iter().any(|own| own == a.as_str()))
             });
             assert!(exists, "{}: there is no {}", path.display(), &found[0]);
         }
@@ -240,7 +246,8 @@ fn conditions_and_reasons() -> BTreeSet<String> {
 #[test]
 fn troubleshooting_has_every_condition_and_reason_and_no_other() {
     let pages = pages();
-    let first_cells = (pages["conditions.md"].lines())
+    let first_cells = pages["conditions.md"]
+        .lines()
         .filter_map(|line| line.strip_prefix("| ")?.split('|').next());
     let names = first_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
     let documented: BTreeSet<String> = names.map(str::to_owned).collect();

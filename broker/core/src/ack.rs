@@ -545,7 +545,9 @@ impl PendingSendAckTable {
     pub fn check_epoch(&self, level: SendAckLevel, answer: SendAck) -> SendAck {
         let was_committed = || {
             let ended = self.last_ack_epoch_watermarks.lock();
-            (ended.as_ref()).is_some_and(|ended| ended.has_committed(level, &answer))
+            ended
+                .as_ref()
+                .is_some_and(|ended| ended.has_committed(level, &answer))
         };
         if answer.ack_epoch_at_append == self.epoch() || was_committed() {
             return answer;
@@ -649,7 +651,9 @@ impl PendingSendAckTable {
                         (code, Some(remark))
                     });
                 writer.write(&mut out, &waiting.ack, code, remark, &mut ids);
-                (waiting.ack).record(&self.metrics, code, waiting.ack.received_at.elapsed());
+                waiting
+                    .ack
+                    .record(&self.metrics, code, waiting.ack.received_at.elapsed());
             }
             if let Some(connection) = &group[0].connection {
                 connection.end_waiting(group.iter().map(|w| w.ack.request_bytes).sum());

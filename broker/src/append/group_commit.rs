@@ -138,7 +138,9 @@ impl GroupCommit {
         batch.socket_read_count += 1;
         if !acks.is_empty() {
             batch.request_bytes += acks.iter().map(|one| one.ack.request_bytes).sum::<usize>();
-            (batch.ack_counts_by_connection).push((Arc::clone(connection), acks.len()));
+            batch
+                .ack_counts_by_connection
+                .push((Arc::clone(connection), acks.len()));
             batch.acks.append(acks);
         }
         if batch.socket_read_count >= MAX_READS || batch.request_bytes >= MAX_BYTES {

@@ -135,7 +135,9 @@ const OWNED_BY_BROKER: [&str; 14] = [
 ];
 
 pub(crate) fn has_broker_properties(properties: &[u8]) -> bool {
-    (OWNED_BY_BROKER.iter()).any(|name| find_property(properties, name).is_some())
+    OWNED_BY_BROKER
+        .iter()
+        .any(|name| find_property(properties, name).is_some())
 }
 
 /// Removes the broker's bookkeeping from a client's message. Having it is no error, because clients

@@ -249,7 +249,10 @@ impl PerClientMasterForwarder {
     /// The same for an offset commit or an unlock after [`prepare_transfer`].
     pub(crate) fn hold_commit(&mut self, broker: &BrokerState) -> Option<Duration> {
         let term = broker.node.role.current().term;
-        let is_transferring = (broker.clients.forwarding).is_transferring(term, Instant::now());
+        let is_transferring = broker
+            .clients
+            .forwarding
+            .is_transferring(term, Instant::now());
         is_transferring.then(|| self.hold(broker)).flatten()
     }
 
@@ -340,7 +343,10 @@ pub(crate) fn prepare_transfer(broker: &BrokerState) {
     let role = broker.node.role.current();
     if role.role == ReplicaRole::Master {
         let deadline = Instant::now() + MAX_TRANSFER_TIME;
-        (broker.clients.forwarding).begin_transfer(role.term, deadline);
+        broker
+            .clients
+            .forwarding
+            .begin_transfer(role.term, deadline);
         broker.state_log.tick();
     }
 }

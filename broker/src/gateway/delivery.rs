@@ -409,7 +409,8 @@ impl StoredToGrpcMessageConverter {
         }
         let system = message.system_properties.get_or_insert_default();
         (message.body, system.body_encoding) = body(record.sys_flag, stored.slice_ref(record.body));
-        (self.digest_format).write(system.body_digest.get_or_insert_default(), &message.body);
+        self.digest_format
+            .write(system.body_digest.get_or_insert_default(), &message.body);
         let number = |text: Option<&str>| text?.parse::<i64>().ok();
         let delivery_ms = number(own.delay_seconds)
             .map(|seconds| seconds.saturating_mul(1_000))

@@ -108,7 +108,8 @@ impl GrpcGateway {
             outcome?;
         }
         if has_parent {
-            (self.change_lite_subscriptions(caller, session, change)).await?;
+            self.change_lite_subscriptions(caller, session, change)
+                .await?;
         }
         let tell = |group: String| async move {
             let outcome = timeout(OPTIONAL_WAIT, ask(group.clone())).await;
@@ -147,7 +148,10 @@ impl GrpcGateway {
         session: &GrpcSession,
         mut request: ReceiveMessageRequest,
     ) -> Result<ReceiveMessageStream, Status> {
-        let asked = (request.long_polling_timeout.as_ref()).map(|time| time.millis());
+        let asked = request
+            .long_polling_timeout
+            .as_ref()
+            .map(|time| time.millis());
         let until = Instant::now() + poll_time(asked, caller.call.timeout());
         let queue = request.message_queue.as_ref();
         let topic = self.user_topic(queue.and_then(|queue| queue.topic.clone()))?;
@@ -168,7 +172,8 @@ impl GrpcGateway {
                 let receiving = self.receive_at(caller, request.clone(), group);
                 let received = match group {
                     None => receiving.await,
-                    Some(_) => (timeout(FORWARD_TIMEOUT, receiving).await)
+                    Some(_) => timeout(FORWARD_TIMEOUT, receiving)
+                        .await
                         .unwrap_or_else(|_| Err(no_message())),
                 };
                 // A group that is away does not hold up the others.
@@ -193,7 +198,8 @@ impl GrpcGateway {
     ) -> Result<Option<Arc<MasterForwardingConnection>>, RequestError> {
         let group = &*handle.broker_name;
         if group == self.broker.node.name() {
-            (self.master_link(session, ForwardToMasterPolicy::AlsoWithFixedRoles)).await
+            self.master_link(session, ForwardToMasterPolicy::AlsoWithFixedRoles)
+                .await
         } else {
             let link = Box::pin(
                 session

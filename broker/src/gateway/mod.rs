@@ -354,7 +354,9 @@ impl GrpcGateway {
         let mut error =
             GrpcAuthenticationError::from(Status::new(code::UNAUTHORIZED, refused.remark));
         if refused.is_failed_sign_in {
-            error.delay = (self.sign_in_throttle).record_failure(tokio::time::Instant::now());
+            error.delay = self
+                .sign_in_throttle
+                .record_failure(tokio::time::Instant::now());
         }
         error
     }
@@ -652,7 +654,9 @@ impl grpc::MessagingService for GrpcGateway {
         mut request: ReceiveMessageRequest,
     ) -> Result<GrpcResponseChunkStream, Status> {
         let namespace = self.qualify(&from, &mut request)?;
-        let traced = (self.tracer(&from)).and_then(|tracer| Some((tracer, request.group.clone()?)));
+        let traced = self
+            .tracer(&from)
+            .and_then(|tracer| Some((tracer, request.group.clone()?)));
         let messages = self.receive(&from, request).await?;
         if let Some((tracer, group)) = traced {
             tracer.received(&group.name, &messages);
@@ -742,7 +746,10 @@ impl grpc::MessagingService for GrpcGateway {
         mut reports: GrpcRequestStream,
     ) -> Result<grpc::TelemetryCommandStream, GrpcError> {
         let refuse = |status: Status| GrpcError::invalid_argument(status.message);
-        let memory = (self.broker.node.memory)
+        let memory = self
+            .broker
+            .node
+            .memory
             .reserve_for_poll(from.call.excess_bytes())
             .ok_or_else(|| {
                 GrpcError::resource_exhausted("no memory for the headers of this call")

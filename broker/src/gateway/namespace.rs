@@ -51,14 +51,22 @@ names_resources! {
 
 impl NamesResources for SendMessageRequest {
     fn resources(&mut self) -> impl Iterator<Item = (ResourceKind, &mut Resource)> {
-        (self.messages.iter_mut()).filter_map(|message| message.topic.as_mut().map(topic))
+        self.messages
+            .iter_mut()
+            .filter_map(|message| message.topic.as_mut().map(topic))
     }
 }
 
 impl NamesResources for ReceiveMessageRequest {
     fn resources(&mut self) -> impl Iterator<Item = (ResourceKind, &mut Resource)> {
-        let polled = (self.message_queue.as_mut()).and_then(|queue| queue.topic.as_mut());
-        (polled.map(topic).into_iter()).chain(self.group.as_mut().map(group))
+        let polled = self
+            .message_queue
+            .as_mut()
+            .and_then(|queue| queue.topic.as_mut());
+        polled
+            .map(topic)
+            .into_iter()
+            .chain(self.group.as_mut().map(group))
     }
 }
 
@@ -97,7 +105,8 @@ impl GrpcGateway {
     ) -> Result<Option<Namespace>, Status> {
         let refuse = |error: NamespaceError| Status::new(code::BAD_REQUEST, error.to_string());
         let names = || {
-            (resources.iter())
+            resources
+                .iter()
                 .map(|(_, named)| &*named.resource_namespace)
                 .chain([caller.call.namespace()])
                 .filter(|name| !name.is_empty())

@@ -97,7 +97,8 @@ impl GrpcGateway {
             let sent = match owner {
                 None => Err(Status::new(code::FORBIDDEN, "no queue can be written")),
                 Some(owner) if owner == own => {
-                    (self.send_to_own_group(caller, session, Some(queues), part)).await
+                    self.send_to_own_group(caller, session, Some(queues), part)
+                        .await
                 }
                 Some(owner) => {
                     let sending = async {

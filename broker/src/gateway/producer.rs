@@ -130,7 +130,10 @@ impl GrpcGateway {
             check_batch(&messages)?;
         }
         match self.placed_topic(&messages) {
-            None => (self.send_to_own_group(caller, session, None, messages)).await,
+            None => {
+                self.send_to_own_group(caller, session, None, messages)
+                    .await
+            }
             Some(topic) => Box::pin(self.send_to_owners(caller, session, topic, messages)).await,
         }
     }
@@ -258,7 +261,7 @@ impl GrpcGateway {
             return Ok(Box::pin(sending).await);
         }
         let mut entries = Vec::with_capacity(messages.len());
-        let first_mode = (throttle.as_deref()).map_or(
+        let first_mode = throttle.as_deref().map_or(
             SendThrottleMode::Deferred { waited_ms: 0 },
             GrpcSendThrottle::mode,
         );

@@ -395,7 +395,7 @@ impl GrpcSession {
             && publishes.len() < MAX_TOPICS
             && principal.may(request_code::SEND_MESSAGE_V2, published(topic))
             && self.is_open()
-            && (self.broker.clients.registration_memory).admit(
+            && self.broker.clients.registration_memory.admit(
                 self.id,
                 ConnectionRegistrationItem::Producer(topic.to_owned()),
             )

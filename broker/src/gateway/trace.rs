@@ -285,7 +285,11 @@ impl ClientTracer<'_> {
             }
             record
         };
-        (messages.iter().take(MAX_RECORDS_PER_CALL).map(record)).collect()
+        messages
+            .iter()
+            .take(MAX_RECORDS_PER_CALL)
+            .map(record)
+            .collect()
     }
 
     /// `entries` is empty if the whole call has failed.

@@ -48,7 +48,11 @@ pub(super) fn text(context: &BrokerContext) -> String {
     page.counters(
         "rocketmq_broker_put_failed",
         "sends that did not get SEND_OK, by status; OTHER stands for mistakes of clients",
-        (broker.node.metrics.failed_sends.by_status())
+        broker
+            .node
+            .metrics
+            .failed_sends
+            .by_status()
             .map(|(status, count)| (vec![("status", status.to_owned())], count))
             .collect(),
     );

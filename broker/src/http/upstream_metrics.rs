@@ -181,7 +181,8 @@ fn connections(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricC
         "connections of producers, once for each of their groups",
         count(producers.values().flatten().map(client)),
     );
-    let clients = (producers.iter())
+    let clients = producers
+        .iter()
         .filter(|(group, _)| **group != CLIENT_INNER_PRODUCER_GROUP)
         .flat_map(|(_, members)| members.iter().map(|info| &info.client_id));
     page.gauge(

@@ -472,7 +472,9 @@ pub(super) fn record_at(
 pub(crate) fn offset_in(topic: &str, record: &MessageRecordView<'_>) -> i64 {
     let was_dispatched = store::is_light_queue(topic)
         && record.topic != topic.as_bytes()
-        && !(record.topic).starts_with(RETRY_GROUP_TOPIC_PREFIX.as_bytes());
+        && !record
+            .topic
+            .starts_with(RETRY_GROUP_TOPIC_PREFIX.as_bytes());
     let offset = was_dispatched.then(|| lite::offset_in_light_queue(record.properties, topic));
     offset.flatten().unwrap_or(record.queue_offset)
 }

@@ -142,7 +142,10 @@ pub(super) fn check_room(
     group: &str,
     queue: &str,
 ) -> Result<(), TooManyConsumerOffsets> {
-    let room = (broker.metadata.offsets).check_room(&broker.node.config(), group, queue);
+    let room = broker
+        .metadata
+        .offsets
+        .check_room(&broker.node.config(), group, queue);
     let needs_offset =
         || broker.pop_leases.find(group, queue).is_none() && broker.store.max_offset(queue, 0) > 0;
     room.or_else(|error| if needs_offset() { Err(error) } else { Ok(()) })

@@ -96,8 +96,9 @@ pub(crate) fn change_subscriptions(
         let owner = parent.as_ref().and_then(|p| p.order_queues()?.owner(name));
         owner.is_none_or(|(group, _)| group == broker.node.name())
     };
-    let outcome =
-        (broker.lite_subscriptions).change(key, action, names, rules, is_owner, connection)?;
+    let outcome = broker
+        .lite_subscriptions
+        .change(key, action, names, rules, is_owner, connection)?;
     let attributes = attributes.ok();
     // The subscription has changed, so a failed read must not skip the steps below.
     let mut sought = Ok(());
@@ -163,7 +164,10 @@ fn seek(
         Err(_) if target <= min => return Ok(()),
         room => room?,
     }
-    (broker.metadata.offsets).assign_reset(key.group, &queue, 0, target);
+    broker
+        .metadata
+        .offsets
+        .assign_reset(key.group, &queue, 0, target);
     leases::reset(broker, key.group, &queue, 0, target);
     Ok(())
 }

@@ -170,8 +170,10 @@ pub(crate) async fn pop(
     is_there: impl Fn() -> bool,
 ) -> Result<PopResult, EmptyPopReason> {
     let mut is_last = false;
-    let _ready_list =
-        (job.lite_client.as_ref()).map(|lite| WakeNextLitePopWaiterOnDrop(broker, lite.key(job)));
+    let _ready_list = job
+        .lite_client
+        .as_ref()
+        .map(|lite| WakeNextLitePopWaiterOnDrop(broker, lite.key(job)));
     let search_until = deadline.max(Instant::now() + MIN_SEARCH_TIME);
     quotas::wait_for_pop(broker, job.quotas(), search_until).await?;
     let mut waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
@@ -705,7 +707,9 @@ impl<'a> PopResultBuilder<'a> {
         let outcome = {
             let mut request = self.request(topic.name(), id, from);
             request.max_bytes = self.max_bytes.saturating_sub(start);
-            (self.broker.store).get_message(Some(queue), &request, &mut records)
+            self.broker
+                .store
+                .get_message(Some(queue), &request, &mut records)
         };
         self.records = records;
         match outcome {
@@ -744,8 +748,9 @@ impl<'a> PopResultBuilder<'a> {
             _ => return,
         };
         let found = records(&self.records[start..]).map_while(Result::ok);
-        let offsets: Vec<i64> =
-            (found.map(|record| leases::offset_in(queue.topic(), &record))).collect();
+        let offsets: Vec<i64> = found
+            .map(|record| leases::offset_in(queue.topic(), &record))
+            .collect();
         let order = self
             .request
             .order_attempt_id

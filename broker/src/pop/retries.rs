@@ -102,7 +102,10 @@ fn claim_pop_retry_topic(
     if broker.node.config().use_separate_retry_queue
         && let Some(original) = topics.get(topic)
     {
-        let queues = (original.config.read_queue_nums).max(original.config.write_queue_nums);
+        let queues = original
+            .config
+            .read_queue_nums
+            .max(original.config.write_queue_nums);
         // It never shrinks, because its last queues may have retries.
         if retry_topic.config.read_queue_nums < queues {
             topics.update([TopicConfig {

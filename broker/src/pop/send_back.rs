@@ -176,7 +176,11 @@ pub(crate) fn send_back(
     };
     let epoch = broker.pending_send_acks.epoch();
     let appended = inner::put_message(broker, &message).map_err(|error| {
-        (broker.node.metrics.failed_sends).record(response_code::SYSTEM_ERROR);
+        broker
+            .node
+            .metrics
+            .failed_sends
+            .record(response_code::SYSTEM_ERROR);
         RequestError::system_error(error.to_string())
     })?;
     // The consumer commits behind the message next, and may do that on a slave.

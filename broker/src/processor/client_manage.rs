@@ -69,7 +69,9 @@ pub(crate) fn register(
 ) -> Result<(), RequestError> {
     let (ledger, connection) = (&broker.clients.registration_memory, info.connection_id);
     let info = ClientChannelInfo {
-        client_id: (ledger.admit_client_id(connection, &info.client_id)).ok_or_else(no_room)?,
+        client_id: ledger
+            .admit_client_id(connection, &info.client_id)
+            .ok_or_else(no_room)?,
         ..info.clone()
     };
     let mut outcome = Ok(());

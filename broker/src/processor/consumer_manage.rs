@@ -154,11 +154,15 @@ async fn reader_status(
     let question = RemotingCommand::request(request_code::QUERY_TOPICS_BY_CONSUMER)
         .with_ext("group", group)
         .with_ext(DECIDING_TOPIC, topic);
-    let others =
-        (route.broker_datas.iter()).filter(|other| other.broker_name != broker.node.name());
+    let others = route
+        .broker_datas
+        .iter()
+        .filter(|other| other.broker_name != broker.node.name());
     let answers = join_all(others.map(async |other| {
         let address = other.broker_addrs.get(&MASTER_ID)?;
-        let asked = (broker.other_masters_client).invoke(address, question.clone(), PEER_TIMEOUT);
+        let asked = broker
+            .other_masters_client
+            .invoke(address, question.clone(), PEER_TIMEOUT);
         let response = asked.await.ok().filter(RemotingCommand::is_success)?;
         let topics = response.json::<TopicList>().ok()?.topic_list;
         let age_ms = response.optional_number::<i64>(READER_AGE).ok()?;
@@ -248,7 +252,9 @@ fn start_offset(
         ReaderStatus::New(start) => {
             let stored_at = broker.store.earliest_store_time(topic, queue_id)?;
             let first = broker.store.query_consume_queue(topic, queue_id, min, 1)?;
-            (first.first()).is_some_and(|unit| start.precedes(stored_at, unit.0.unsigned_abs()))
+            first
+                .first()
+                .is_some_and(|unit| start.precedes(stored_at, unit.0.unsigned_abs()))
         }
     };
     if reads_from_start {
@@ -463,7 +469,9 @@ fn still_leads(broker: &BrokerState, term: u64, epoch: u64) -> bool {
         .saturating_sub(MAX_UNCONFIRMED_RENEWALS);
     broker.state_log.is_writer()
         && broker.pending_send_acks.epoch() == epoch
-        && (broker.controller_mode_state.get())
+        && broker
+            .controller_mode_state
+            .get()
             .is_none_or(|election| election.replica().has_led_at(term, since))
 }
 

@@ -107,7 +107,9 @@ fn existing_retry_topic(
         return None;
     }
     let topics = &context.state.metadata.topics;
-    (namespace.topic_candidates(topic)).find(|candidate| topics.get(candidate).is_some())
+    namespace
+        .topic_candidates(topic)
+        .find(|candidate| topics.get(candidate).is_some())
 }
 
 pub(super) fn warn_if_ignored(

@@ -79,7 +79,10 @@ fn on_the_server(
             format!("Group {group} does not exist"),
         ));
     }
-    (broker.metadata.offsets).check_room(&broker.node.config(), group, topic.name())?;
+    broker
+        .metadata
+        .offsets
+        .check_room(&broker.node.config(), group, topic.name())?;
     let queue_id: i32 = request.number_or("queueId", -1)?;
     let offset: i64 = request.number_or("offset", -1)?;
     let mut targets = ResetOffsetTable::default();

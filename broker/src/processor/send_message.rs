@@ -83,7 +83,9 @@ pub(super) fn send(
         }
         // Settings and topics are not kept, because they may change during the wait.
         Err(SendNotAppendedReason::Deferred(delay)) => {
-            return (local.throttled_sends).defer(broker, connection, request, delay);
+            return local
+                .throttled_sends
+                .defer(broker, connection, request, delay);
         }
         Err(SendNotAppendedReason::Refused(refused)) => {
             if refused.is_not_master
@@ -168,7 +170,9 @@ pub(super) fn finish(
             out,
         );
     }
-    (context.group_commit).enqueue(connection, &mut local.pending_acks);
+    context
+        .group_commit
+        .enqueue(connection, &mut local.pending_acks);
 }
 
 /// Sends the response of a message whose topic was just created. Other requests of the connection

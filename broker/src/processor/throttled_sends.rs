@@ -88,7 +88,11 @@ impl ThrottledSend {
 impl ThrottledSendQueue {
     /// The index and the deadline of the next send that can expire.
     fn next_expiry(&self) -> Option<(usize, Instant)> {
-        let refusable = (self.sends.iter().enumerate()).filter(|(_, send)| !send.is_oneway);
+        let refusable = self
+            .sends
+            .iter()
+            .enumerate()
+            .filter(|(_, send)| !send.is_oneway);
         let mut refusable = refusable.take(self.refusable_count);
         let (index, send) = refusable.find(|(_, send)| !send.is_charged)?;
         Some((index, send.queued_at + MAX_DELAY))

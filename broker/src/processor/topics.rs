@@ -74,7 +74,10 @@ fn create_or_change(
 ) -> RequestHandlerResult {
     let name = request.text_or_blank("topic");
     check_topic_name(broker, name)?;
-    (broker.metadata.topics).check_room(&broker.node.config(), [name])?;
+    broker
+        .metadata
+        .topics
+        .check_room(&broker.node.config(), [name])?;
     let before = broker.metadata.topics.get(name);
     let known = before.as_ref().map(|topic| topic.config.attributes.clone());
     let mut config = TopicConfig {
@@ -122,7 +125,10 @@ pub(crate) fn update_and_create_topic_list(
 ) -> RequestHandlerResult {
     let mut list: CreateTopicListRequestBody = body(request)?;
     let names = list.topic_config_list.iter().map(|c| &*c.topic_name);
-    (broker.metadata.topics).check_room(&broker.node.config(), names)?;
+    broker
+        .metadata
+        .topics
+        .check_room(&broker.node.config(), names)?;
     let is_super_user = has_super_user_rights(broker, request);
     for config in &mut list.topic_config_list {
         check_topic_name(broker, &config.topic_name)?;

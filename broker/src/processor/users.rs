@@ -82,7 +82,8 @@ pub(super) async fn change(
                 ..ClientConfig::default()
             });
             let master = peer::main_address(&broker.node.client(), &broker, master).await;
-            (peer::check_group(&broker, &master).await)
+            peer::check_group(&broker, &master)
+                .await
                 .map_err(|error| RequestError::system_error(error.to_string()))?;
             let response = client
                 .invoke(&master, request, metadata_sync::CALL_TIMEOUT)

@@ -156,7 +156,10 @@ pub(crate) fn check(
             ),
         ));
     }
-    (broker.metadata.offsets).check_room(config, group, &header.topic)?;
+    broker
+        .metadata
+        .offsets
+        .check_room(config, group, &header.topic)?;
     let filter = subscription(broker, connection, header, config)?;
     let queue = match topic.queue(&broker.store, queue_id) {
         Some(Ok(queue)) => Arc::clone(queue),
@@ -241,7 +244,9 @@ pub(crate) fn check(
             .and_then(|b| usize::try_from(b).ok())
             .filter(|b| *b > 0)
             .unwrap_or(usize::MAX),
-        filter_memory: (filter.reserve(&broker.node.memory)).ok_or_else(no_memory_for_poll)?,
+        filter_memory: filter
+            .reserve(&broker.node.memory)
+            .ok_or_else(no_memory_for_poll)?,
         filter,
         suspend_timeout: suspend.filter(|s| !full && !s.is_zero()),
         suggested_broker_ids,
@@ -331,8 +336,12 @@ fn subscription(
             format!("the consumer group[{group}] can not consume by broadcast way"),
         ));
     }
-    let is_forbidden =
-        |topic: &str| (broker.metadata.groups).is_forbidden(group, topic, READ_FORBIDDEN_BIT);
+    let is_forbidden = |topic: &str| {
+        broker
+            .metadata
+            .groups
+            .is_forbidden(group, topic, READ_FORBIDDEN_BIT)
+    };
     let lite = lite::parse_queue_name(&header.topic);
     if is_forbidden(&header.topic) || lite.is_some_and(|(parent, _)| is_forbidden(parent)) {
         return Err(RequestError::forbidden(

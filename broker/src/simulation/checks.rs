@@ -129,7 +129,11 @@ impl History {
             );
         }
         let modes = GROUPS.map(|group| TOPICS.map(|topic| Setting::RequestMode(group, topic)));
-        let settings = (self.topics.keys().copied().map(Setting::QueuesOfTopic))
+        let settings = self
+            .topics
+            .keys()
+            .copied()
+            .map(Setting::QueuesOfTopic)
             .chain(GROUPS.map(Setting::RetriesOfGroup))
             .chain(modes.into_iter().flatten())
             .chain(subscriptions())

@@ -135,7 +135,9 @@ impl MessageAppender<'_> {
     fn ended(&self, no_wait: bool, end_phy_offset: u64) -> PendingEndTransactionWrite {
         let is_referenced = true;
         let level =
-            match (self.broker).send_ack_level(self.config, no_wait, is_referenced, end_phy_offset)
+            match self
+                .broker
+                .send_ack_level(self.config, no_wait, is_referenced, end_phy_offset)
             {
                 (level, response_code::SUCCESS) => level,
                 (SendAckLevel::Flushed, _) => SendAckLevel::FlushedReplicated,

@@ -257,7 +257,9 @@ pub fn checkpoint(bytes: &[u8]) {
 /// Writes a file, and creates its directory.
 fn write(path: &Path, content: &[u8]) {
     let created = path.parent().map_or(Ok(()), fs::create_dir_all);
-    (created.and_then(|()| fs::write(path, content))).unwrap_or_else(|e| panic!("{e}"));
+    created
+        .and_then(|()| fs::write(path, content))
+        .unwrap_or_else(|e| panic!("{e}"));
 }
 
 /// Appends the CRC-32 of `content`.

@@ -663,7 +663,10 @@ impl IndexService {
 
     pub(crate) fn is_newest_file_empty(&self) -> bool {
         let files = self.files.lock();
-        (files.active.as_ref()).is_some_and(|file| file.header.index_count <= 1)
+        files
+            .active
+            .as_ref()
+            .is_some_and(|file| file.header.index_count <= 1)
     }
 
     pub(crate) fn last_timestamp(&self) -> i64 {

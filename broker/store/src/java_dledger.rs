@@ -256,7 +256,9 @@ impl JavaDLedgerStore {
         }
         let _lock = self.prepare_target(to)?;
         let needed = self.end() - self.start();
-        let usage = (disk.usage(to)).map_err(|e| StoreError::io("measure the disk of", to, e))?;
+        let usage = disk
+            .usage(to)
+            .map_err(|e| StoreError::io("measure the disk of", to, e))?;
         if usage.total_bytes > 0 && usage.free_bytes < needed {
             return Err(StoreError::Invalid(format!(
                 "the log has {needed} bytes, but only {} are free in {}: convert it to another disk",

@@ -55,7 +55,9 @@ async fn the_files_of_the_distribution_make_a_group_that_outlives_its_leader() {
             .unwrap()
             .broker_addr_table;
         let address = &cluster.nodes[leader].address;
-        (groups.remove("broker-m1")).filter(|group| group.broker_addrs.get(&0) == Some(address))
+        groups
+            .remove("broker-m1")
+            .filter(|group| group.broker_addrs.get(&0) == Some(address))
     })
     .await;
     assert_eq!(group.cluster, "rocketmq-dledger-cluster");

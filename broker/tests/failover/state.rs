@@ -40,7 +40,9 @@ async fn topics_groups_offsets_and_waiting_messages_reach_the_next_master() {
     client.create_group(CONSUMERS).await;
     client.produce(TOPIC, 0, "plain", "").await;
     client.produce(TOPIC, 1, "level", "DELAY\u{1}1\u{2}").await;
-    (client.produce(TOPIC, 2, "timer", "TIMER_DELAY_SEC\u{1}2\u{2}")).await;
+    client
+        .produce(TOPIC, 2, "timer", "TIMER_DELAY_SEC\u{1}2\u{2}")
+        .await;
     // Its response says that the slave has it, and so all before it.
     client.create_topic("last", 1).await;
     group.members[first].kill();

@@ -204,7 +204,7 @@ impl GrpcTestClient {
             topic: Some(Resource::named(topic)),
             entries: vec![AckMessageEntry {
                 receipt_handle: handle(message),
-                message_id: (message.system_properties.clone().unwrap()).message_id,
+                message_id: message.system_properties.clone().unwrap().message_id,
                 ..AckMessageEntry::default()
             }],
         };

@@ -47,7 +47,12 @@ async fn beyond_the_limit_of_topics_only_retry_topics_are_created() {
     client.create_group("G").await;
     let limit = rig.broker.state.metadata.topics.table().len() + 1;
     let line = format!("maxTopics={limit}");
-    assert!((client.with_body(code::UPDATE_BROKER_CONFIG, line).await).is_success());
+    assert!(
+        client
+            .with_body(code::UPDATE_BROKER_CONFIG, line)
+            .await
+            .is_success()
+    );
     let list = json!({"topicConfigList": [{"topicName": "one"}, {"topicName": "two"}]});
     let both = client.with_body(code::UPDATE_AND_CREATE_TOPIC_LIST, list.to_string());
     assert_refused(&both.await, "maxTopics");

@@ -749,7 +749,8 @@ async fn retries_keep_their_priority_with_separate_retry_queues() {
         }
         until_retries(&rig, 4).await;
 
-        let rig = (builder().directory(rig.stop().await))
+        let rig = builder()
+            .directory(rig.stop().await)
             .config(|config| config.use_separate_retry_queue = is_separate)
             .start()
             .await;

@@ -130,7 +130,9 @@ async fn set_quota(
 ) -> admin::Result<()> {
     let quota: Quota = limits.iter().copied().collect();
     if name == "g" {
-        let mut group = (admin.subscription_group(at, name).await?)
+        let mut group = admin
+            .subscription_group(at, name)
+            .await?
             .unwrap_or_else(|| SubscriptionGroupConfig::new(name));
         let mut after = group.attributes.clone();
         quota.write_attributes(&mut after);

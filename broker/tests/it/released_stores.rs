@@ -171,7 +171,9 @@ impl RunningGroup {
         for (n, own) in layout.members().iter().enumerate() {
             let mut config = BrokerConfig::default();
             let text = format!("{SETTINGS}{own}\nlistenPort={}\n", 10911 + 10 * n);
-            (config.apply_file("broker.conf".as_ref(), text.as_bytes())).unwrap();
+            config
+                .apply_file("broker.conf".as_ref(), text.as_bytes())
+                .unwrap();
             config.enable_lmq = layout.has_light_queues();
             config.enable_multi_dispatch = config.enable_lmq;
             config.namesrv_addr = names.address().to_string();
@@ -208,7 +210,9 @@ impl RunningGroup {
     async fn until_replicated(&self) {
         eventually("all members have the whole log", async || {
             let end = settled_log_end(self.master());
-            (self.brokers.iter()).all(|broker| broker.state.store.confirm_offset() == end)
+            self.brokers
+                .iter()
+                .all(|broker| broker.state.store.confirm_offset() == end)
         })
         .await;
     }
@@ -285,14 +289,19 @@ async fn fill(group: &RunningGroup) {
         retry_max_times: MAX_RETRIES,
         ..SubscriptionGroupConfig::new(GROUP)
     };
-    (admin.create_subscription_group(address, &settings).await).unwrap();
+    admin
+        .create_subscription_group(address, &settings)
+        .await
+        .unwrap();
     let shop = user("shop", "shop-password");
     admin.create_user(address, &shop).await.unwrap();
     let may_send = acl("shop", &[("Topic:Orders", "Pub", "Allow")]);
     admin.grant(address, &may_send).await.unwrap();
 
     let (first, _) = client.produce("Orders", 0, "1 plain", "").await;
-    (client.produce("Orders", 0, "2 keyed", "KEYS\u{1}key\u{2}")).await;
+    client
+        .produce("Orders", 0, "2 keyed", "KEYS\u{1}key\u{2}")
+        .await;
     let light = format!("INNER_MULTI_DISPATCH\u{1}{LIGHT_QUEUE}\u{2}");
     client.produce("Orders", 0, "3 light", &light).await;
     let mut batch = Vec::new();
@@ -316,7 +325,9 @@ async fn fill(group: &RunningGroup) {
     ];
     client.ok(code::CONSUMER_SEND_MSG_BACK, &retry).await;
     for letter in ["a", "b"] {
-        (client.produce("Large", 0, &letter.repeat(LARGE_BODY_BYTES), "")).await;
+        client
+            .produce("Large", 0, &letter.repeat(LARGE_BODY_BYTES), "")
+            .await;
     }
 
     for (body, property, value) in [
@@ -328,7 +339,9 @@ async fn fill(group: &RunningGroup) {
         let properties = format!("UNIQ_KEY\u{1}{body}\u{2}{property}\u{1}{value}\u{2}");
         client.produce("Delayed", 0, body, &properties).await;
     }
-    (group.until_has("Delayed", &["delivered level", "delivered timer"])).await;
+    group
+        .until_has("Delayed", &["delivered level", "delivered timer"])
+        .await;
 
     for (body, decision) in [
         ("committed", Some(COMMIT)),
@@ -342,7 +355,9 @@ async fn fill(group: &RunningGroup) {
         let sent = group.succeed(half).await;
         let (offset, id) = (sent.ext("queueOffset").unwrap(), sent.ext("msgId").unwrap());
         if let Some(decision) = decision {
-            (group.succeed(end_transaction(offset, &position(id), decision))).await;
+            group
+                .succeed(end_transaction(offset, &position(id), decision))
+                .await;
         }
     }
 
@@ -390,8 +405,12 @@ async fn check(layout: Layout, directory: &Path) {
     assert!(questions.iter().all(|q| q.ext("msgId") == Some("open")));
     let field = |name| questions[0].ext(name).unwrap();
     let (offset, position) = (field("tranStateTableOffset"), field("commitLogOffset"));
-    (group.succeed(end_transaction(offset, position, COMMIT))).await;
-    (group.until_has("Transactions", &["committed", "open"])).await;
+    group
+        .succeed(end_transaction(offset, position, COMMIT))
+        .await;
+    group
+        .until_has("Transactions", &["committed", "open"])
+        .await;
 
     let popped = pop(client, GROUP, "8", "0").await;
     assert_eq!(pops::bodies(&popped), ["new"]);
@@ -476,7 +495,9 @@ async fn check_backups(layout: Layout) {
             for n in 0..layout.members().len() {
                 let member = (layout == Layout::DLedger).then(|| format!("n{n}"));
                 let to = store_of(directory.path(), n);
-                (backup::restore(&from, &to, None, member.as_deref()).await).unwrap();
+                backup::restore(&from, &to, None, member.as_deref())
+                    .await
+                    .unwrap();
             }
         });
         check(layout, directory.path()).await;

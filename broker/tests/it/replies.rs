@@ -135,7 +135,8 @@ async fn a_reply_is_passed_on_in_the_name_of_its_sender() {
         };
         let (first, knows) = (master("a", is_enforcing).await, master("b", true).await);
         let producer = client(&knows, "root", "first");
-        (producer.client)
+        producer
+            .client
             .set_handler(|_, _| Some(RemotingCommand::response(response_code::SUCCESS)));
         assert!(producer.call(heartbeat("asks")).await.is_success());
         let allowed = [("Topic:test_REPLY_TOPIC", "Pub")];

@@ -351,7 +351,10 @@ fn any_file_has(path: &Path, text: &[u8]) -> bool {
         let mut entries = std::fs::read_dir(path).unwrap();
         entries.any(|entry| any_file_has(&entry.unwrap().path(), text))
     } else {
-        (std::fs::read(path).unwrap().windows(text.len())).any(|window| window == text)
+        std::fs::read(path)
+            .unwrap()
+            .windows(text.len())
+            .any(|window| window == text)
     }
 }
 

@@ -108,8 +108,12 @@ async fn batch_and_light_queue(session: &mut Session) -> Result<()> {
 
     session.await_repair().await?;
     session.send("last", &dispatch).await?;
-    (session.expect_messages(&session.name, &["first", "a", "b", "last"])).await;
-    (session.expect_messages(&light_queue, &["first", "last"])).await;
+    session
+        .expect_messages(&session.name, &["first", "a", "b", "last"])
+        .await;
+    session
+        .expect_messages(&light_queue, &["first", "last"])
+        .await;
     Ok(())
 }
 
@@ -121,7 +125,9 @@ async fn recall(session: &mut Session) -> Result<()> {
     let sent = session.send("recalled", &timer).await?;
     let recall = session.request(code::RECALL_MESSAGE);
     let handle = sent.ext("recallHandle").unwrap_or_default();
-    (session.call(recall.with_ext("recallHandle", handle))).await?;
+    session
+        .call(recall.with_ext("recallHandle", handle))
+        .await?;
     session.send("kept", &timer).await?;
 
     session.await_repair().await?;
@@ -137,7 +143,9 @@ async fn recreate_topic(session: &mut Session) -> Result<()> {
     session.commit_offset("1").await?;
     let delay = [fastrand::choice([("DELAY", "1"), ("TIMER_DELAY_SEC", "1")]).unwrap()];
     session.send("delayed", &delay).await?;
-    (session.call(session.request(code::DELETE_TOPIC_IN_BROKER))).await?;
+    session
+        .call(session.request(code::DELETE_TOPIC_IN_BROKER))
+        .await?;
     session.update_topic("1", "").await?;
     session.send("new", &delay).await?;
 
@@ -163,9 +171,13 @@ async fn reconfigure(session: &mut Session) -> Result<()> {
     session.await_repair().await?;
     session.expect_offset(Some(0)).await;
     let mode = format!("/messageRequestModeMap/{name}/{name}/mode");
-    (session.expect_row(code::GET_ALL_MESSAGE_REQUEST_MODE, &mode, "POP".into())).await;
+    session
+        .expect_row(code::GET_ALL_MESSAGE_REQUEST_MODE, &mode, "POP".into())
+        .await;
     let queues = format!("/topicConfigTable/{name}/readQueueNums");
-    (session.expect_row(code::GET_ALL_TOPIC_CONFIG, &queues, 3.into())).await;
+    session
+        .expect_row(code::GET_ALL_TOPIC_CONFIG, &queues, 3.into())
+        .await;
     Ok(())
 }
 
@@ -179,7 +191,8 @@ async fn send_back(session: &mut Session) -> Result<()> {
         let offset = sent.ext("queueOffset").unwrap().parse()?;
         let pull = harness::pull_request(&session.name, &session.name, 0, offset, "*", 2_000);
         session.call(pull).await?;
-        let send_back = (session.request(code::CONSUMER_SEND_MSG_BACK))
+        let send_back = session
+            .request(code::CONSUMER_SEND_MSG_BACK)
             .with_ext("offset", phy_offset(&sent))
             .with_ext("delayLevel", level);
         session.call(send_back).await?;
@@ -199,21 +212,28 @@ async fn repeat_decisions(session: &mut Session) -> Result<()> {
     for body in ["committed", "rolled back", "open"] {
         let half = session.message(body, &[("TRAN_MSG", "true"), ("PGROUP", "producers")]);
         let sent = session.call(half.with_ext("f", "4")).await?;
-        let end = (session.request(code::END_TRANSACTION))
+        let end = session
+            .request(code::END_TRANSACTION)
             .with_ext("producerGroup", "producers")
             .with_ext("tranStateTableOffset", sent.ext("queueOffset").unwrap())
             .with_ext("commitLogOffset", phy_offset(&sent));
         ends.push(end);
     }
     for (end, decision) in ends.iter().cloned().zip([COMMIT, ROLLBACK]) {
-        (session.call(end.with_ext("commitOrRollback", decision))).await?;
+        session
+            .call(end.with_ext("commitOrRollback", decision))
+            .await?;
     }
 
     session.await_repair().await?;
     for end in ends {
-        (session.invoke(end.with_ext("commitOrRollback", COMMIT))).await?;
+        session
+            .invoke(end.with_ext("commitOrRollback", COMMIT))
+            .await?;
     }
-    (session.expect_messages(&session.name, &["committed", "open"])).await;
+    session
+        .expect_messages(&session.name, &["committed", "open"])
+        .await;
     Ok(())
 }
 
@@ -230,10 +250,13 @@ async fn answer_check(session: &mut Session) -> Result<()> {
     let heartbeat = json!({"clientID": name, "producerDataSet": [{"groupName": name}]});
     let heartbeat = RemotingCommand::request(code::HEART_BEAT).json_body(&heartbeat);
     for request in [heartbeat, session.message("plain", &[])] {
-        (producer.invoke(&session.address, request, REQUEST_TIMEOUT)).await?;
+        producer
+            .invoke(&session.address, request, REQUEST_TIMEOUT)
+            .await?;
     }
     let check = timeout(harness::TIMEOUT, checks.recv()).await?.unwrap();
-    let mut end = (session.request(code::END_TRANSACTION))
+    let mut end = session
+        .request(code::END_TRANSACTION)
         .with_ext("producerGroup", &name)
         .with_ext("fromTransactionCheck", "true")
         .with_ext("commitOrRollback", COMMIT);
@@ -253,7 +276,8 @@ async fn long_poll(session: &mut Session) -> Result<()> {
         session.await_repair().await?;
     }
     let pull = harness::pull_request(&session.name, &session.name, 0, 0, "*", LONG_POLL_MS);
-    let pop = (session.request(code::POP_MESSAGE))
+    let pop = session
+        .request(code::POP_MESSAGE)
         .with_ext("maxMsgNums", "1")
         .with_ext("initMode", "0")
         .with_ext("invisibleTime", INVISIBLE_MS)
@@ -282,7 +306,8 @@ async fn long_poll(session: &mut Session) -> Result<()> {
 async fn pop_in_order(session: &mut Session) -> Result<()> {
     session.update_topic("1", "").await?;
     session.create_group(json!({})).await?;
-    let pop = (session.request(code::POP_MESSAGE))
+    let pop = session
+        .request(code::POP_MESSAGE)
         .with_ext("maxMsgNums", "1")
         .with_ext("initMode", "0")
         .with_ext("order", "true");
@@ -292,7 +317,9 @@ async fn pop_in_order(session: &mut Session) -> Result<()> {
 async fn pop_lite_topic(session: &mut Session) -> Result<()> {
     let name = session.name.clone();
     session.update_topic("1", "+message.type=LITE").await?;
-    (session.create_group(json!({"+lite.bind.topic": name}))).await?;
+    session
+        .create_group(json!({"+lite.bind.topic": name}))
+        .await?;
     for (action, lite_topics) in [("PARTIAL_ADD", &["a", "b"][..]), ("PARTIAL_REMOVE", &["b"])] {
         let change = json!({"subscriptionSet": [{
             "action": action, "clientId": name, "group": name, "topic": name,
@@ -302,7 +329,8 @@ async fn pop_lite_topic(session: &mut Session) -> Result<()> {
         session.call(subscribe.json_body(&change)).await?;
     }
     session.send("unwanted", &[("__LITE_TOPIC", "b")]).await?;
-    let pop = (session.request(code::POP_LITE_MESSAGE))
+    let pop = session
+        .request(code::POP_LITE_MESSAGE)
         .with_ext("maxMsgNum", "1")
         .with_ext("clientId", name);
     let ack = session.request(code::ACK_MESSAGE);
@@ -312,7 +340,9 @@ async fn pop_lite_topic(session: &mut Session) -> Result<()> {
 
 async fn expire_lite_topic(session: &mut Session) -> Result<()> {
     let queue = protocol::lite::queue_name(&session.name, "a");
-    (session.update_topic("1", "+message.type=LITE,+lite.topic.expiration=1")).await?;
+    session
+        .update_topic("1", "+message.type=LITE,+lite.topic.expiration=1")
+        .await?;
     session.send("old", &[("__LITE_TOPIC", "a")]).await?;
 
     session.await_repair().await?;
@@ -340,7 +370,8 @@ async fn consume_in_order(
     ack: RemotingCommand,
 ) -> Result<()> {
     let pop = |attempt: &str, poll_ms: &str| {
-        (pop.clone().with_ext("attemptId", attempt))
+        pop.clone()
+            .with_ext("attemptId", attempt)
             .with_ext("invisibleTime", INVISIBLE_MS)
             .with_ext("pollTime", poll_ms)
             .with_ext("bornTime", unix_ms().to_string())
@@ -350,7 +381,9 @@ async fn consume_in_order(
         assert_eq!(bodies(&messages(popped)), [offset], "out of order");
         let time = popped.ext("popTime").unwrap();
         let handle = format!("{offset} {time} {INVISIBLE_MS} 999 0 {broker_name} 0 {offset}");
-        (ack.clone().with_ext("offset", offset)).with_ext("extraInfo", handle)
+        ack.clone()
+            .with_ext("offset", offset)
+            .with_ext("extraInfo", handle)
     };
     for body in ["0", "1", "2"] {
         session.send(body, properties).await?;

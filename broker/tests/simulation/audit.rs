@@ -179,7 +179,9 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
             .topic_sizes
             .insert(topic.clone(), expired(&header) + messages.len());
     }
-    content.resources = (topics.into_keys().map(|name| (ResourceKind::Topic, name)))
+    content.resources = topics
+        .into_keys()
+        .map(|name| (ResourceKind::Topic, name))
         .chain(groups.map(|name| (ResourceKind::ConsumerGroup, name)))
         .chain(offsets.map(|name| (ResourceKind::ConsumerOffset, name)))
         .chain(popping.map(|(name, _)| (ResourceKind::RequestMode, name.clone())))

@@ -92,7 +92,9 @@ impl Clients {
         target: &Target,
         request: RemotingCommand,
     ) -> Option<RemotingCommand> {
-        let response = (self.consumer).invoke(&target.address, request, REQUEST_TIMEOUT);
+        let response = self
+            .consumer
+            .invoke(&target.address, request, REQUEST_TIMEOUT);
         response.await.ok().filter(RemotingCommand::is_success)
     }
 
@@ -129,7 +131,10 @@ impl Clients {
         let reason = || format!("{} {:?}", response.code, response.remark);
         if response.is_success() || is_stored {
             let stored = protocol::message::MessageId::parse(response.ext("msgId").unwrap());
-            (self.ledger.lock().acknowledgements).push((id, stored.unwrap()));
+            self.ledger
+                .lock()
+                .acknowledgements
+                .push((id, stored.unwrap()));
             SendOutcome::Acknowledged(response.ext("queueOffset").map(|n| n.parse().unwrap()))
         } else if response.code == response_code::SERVICE_NOT_AVAILABLE {
             SendOutcome::Refused(reason())
@@ -177,7 +182,10 @@ impl Clients {
             );
             return None;
         };
-        let id = (self.ledger.lock()).begin_send(Some(target.group), queue, Some(connection.id()));
+        let id = self
+            .ledger
+            .lock()
+            .begin_send(Some(target.group), queue, Some(connection.id()));
         let response = connection.invoke(Self::message(id, queue, "", padding), REQUEST_TIMEOUT);
         let outcome = self.outcome(id, &response.await);
         self.ledger
@@ -255,7 +263,8 @@ impl Clients {
             let id = self.ledger.lock().begin_send(None, (TOPIC, 0), None);
             let left = REQUEST_TIMEOUT.saturating_sub(started.elapsed());
             let response =
-                (self.producer).invoke(address, Self::message(id, (TOPIC, 0), "", None), left);
+                self.producer
+                    .invoke(address, Self::message(id, (TOPIC, 0), "", None), left);
             let outcome = self.outcome(id, &response.await);
             let is_done = matches!(outcome, SendOutcome::Acknowledged(_));
             self.ledger.lock().end_send(id, address, outcome);
@@ -272,11 +281,13 @@ impl Clients {
         properties: &str,
     ) -> Option<(MessageId, RemotingCommand)> {
         let group = Some(target.group).filter(|_| !self.topology.escapes());
-        let id = (self.ledger.lock()).begin_send(group, (TOPIC, 0), None);
+        let id = self.ledger.lock().begin_send(group, (TOPIC, 0), None);
         let is_half = properties.starts_with("TRAN_MSG");
         let message = Self::message(id, (TOPIC, 0), properties, None)
             .with_ext("f", if is_half { "4" } else { "0" });
-        let response = (self.producer).invoke(&target.address, message, REQUEST_TIMEOUT);
+        let response = self
+            .producer
+            .invoke(&target.address, message, REQUEST_TIMEOUT);
         let response = response.await;
         let outcome = match self.outcome(id, &response) {
             SendOutcome::Acknowledged(_) => SendOutcome::Acknowledged(None),
@@ -376,7 +387,9 @@ impl Clients {
         };
         for message in messages(&popped) {
             let (id, offset) = (message_id(&message.body), message.queue_offset);
-            (self.ledger.lock()).check_redelivery(target.group, id, asked_at_ms);
+            self.ledger
+                .lock()
+                .check_redelivery(target.group, id, asked_at_ms);
             if message.reconsume_times > 0 {
                 continue;
             }
@@ -399,7 +412,9 @@ impl Clients {
     pub(crate) async fn commit_offset(&self, target: &Target) {
         let offset = self.audited_end(target.group);
         let (address, group) = (&target.address, consumer_group(target.group));
-        let commit = (self.admin).update_consumer_offset(address, &group, TOPIC, 0, offset);
+        let commit = self
+            .admin
+            .update_consumer_offset(address, &group, TOPIC, 0, offset);
         if commit.await.is_ok() {
             let mut ledger = self.ledger.lock();
             if ledger.expectations.keeps_commits_at.contains(address) {
@@ -411,7 +426,9 @@ impl Clients {
     /// Commits the first offset of a new consumer group, and reads it back.
     pub(crate) async fn commit_first_offset(&self, target: &Target, group: String) {
         let (address, offset) = (&target.address, self.audited_end(target.group));
-        let commit = (self.admin).update_consumer_offset(address, &group, TOPIC, 0, offset);
+        let commit = self
+            .admin
+            .update_consumer_offset(address, &group, TOPIC, 0, offset);
         if !self.ledger.lock().expectations.keeps_commits
             || !self.create_group(address, &group).await
             || commit.await.is_err()
@@ -423,7 +440,11 @@ impl Clients {
             assert_eq!(stored, Some(offset), "{group} does not read its own commit");
         }
         let resource = (ResourceKind::ConsumerOffset, group);
-        (self.ledger.lock().group(target.group).resources).insert(resource, true);
+        self.ledger
+            .lock()
+            .group(target.group)
+            .resources
+            .insert(resource, true);
     }
 
     fn audited_end(&self, group: u8) -> i64 {
@@ -487,10 +508,11 @@ impl Clients {
         let existing = {
             let mut ledger = self.ledger.lock();
             let resources = &mut ledger.group(target.group).resources;
-            (resources.extract_if(.., |key, exists| {
-                key.0 == kind && *exists && fastrand::bool()
-            }))
-            .next()
+            resources
+                .extract_if(.., |key, exists| {
+                    key.0 == kind && *exists && fastrand::bool()
+                })
+                .next()
         };
         let (name, creates) = existing.map_or((name, true), |((_, name), _)| (name, false));
         let (admin, address) = (&self.admin, &target.address);
@@ -527,7 +549,10 @@ impl Clients {
         tracing::info!(creates, has_succeeded, "{kind:?} {name} at {address}");
         let mut ledger = self.ledger.lock();
         if has_succeeded && !ledger.expectations.may_lose_state {
-            (ledger.group(target.group).resources).insert((kind, name), creates);
+            ledger
+                .group(target.group)
+                .resources
+                .insert((kind, name), creates);
         }
     }
 }

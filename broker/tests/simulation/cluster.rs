@@ -161,7 +161,10 @@ impl Cluster {
         }
         for &(id, stored) in &ledger.acknowledgements {
             let has_copy = |member: ServerId| {
-                (self.servers[&member].log_ends.iter().rev())
+                self.servers[&member]
+                    .log_ends
+                    .iter()
+                    .rev()
                     .take_while(|(at_ms, _)| *at_ms >= ledger.sends[id].sent_at_ms)
                     .any(|(_, end)| *end > stored.phy_offset.unsigned_abs())
             };
@@ -303,7 +306,9 @@ impl Cluster {
             && let Some((_, master)) = id.group().and_then(|group| self.master(group))
             && master != id
         {
-            (self.ledger.lock()).expire_sends(&self.address(id), paused_at_ms);
+            self.ledger
+                .lock()
+                .expire_sends(&self.address(id), paused_at_ms);
         }
     }
 
@@ -408,7 +413,8 @@ impl Cluster {
                 LinkFault::Stall => stalled.extend([(from, to), (to, from)]),
                 LinkFault::StallOneWay => stalled.extend([(from, to)]),
                 LinkFault::LatencyMs(ms) => {
-                    (self.sim).set_link_latency(from, to, Duration::from_millis(ms));
+                    self.sim
+                        .set_link_latency(from, to, Duration::from_millis(ms));
                 }
                 LinkFault::Reject | LinkFault::Bandwidth(_) => {}
             }
@@ -418,8 +424,10 @@ impl Cluster {
             if !server.has_power {
                 stalled.extend(peers.flat_map(|ip| [(server.ip, ip), (ip, server.ip)]));
             } else if let Some(running) = &server.running {
-                let is_rejected =
-                    |ip: &IpAddr| (self.link_faults).contains(&(server.ip, *ip, LinkFault::Reject));
+                let is_rejected = |ip: &IpAddr| {
+                    self.link_faults
+                        .contains(&(server.ip, *ip, LinkFault::Reject))
+                };
                 running.process.reject(peers.filter(is_rejected).collect());
                 let limits = self
                     .link_faults

@@ -56,7 +56,7 @@ pub(crate) struct Episode(pub(crate) Vec<Fault>);
 impl Episode {
     fn faults(&self) -> impl Iterator<Item = &Fault> {
         use Fault::{AwaitInSync, AwaitRoleChange, IdleMs, Recover, RepairLinks, WaitMs};
-        (self.0.iter()).filter(|fault| {
+        self.0.iter().filter(|fault| {
             !matches!(
                 fault,
                 WaitMs(_) | IdleMs(_) | AwaitRoleChange | AwaitInSync(_) | Recover(_) | RepairLinks
@@ -105,7 +105,7 @@ impl Episode {
 
     pub(crate) fn only_ends_name_servers(&self) -> bool {
         use Fault::{Kill, Pause, Stop};
-        (self.faults())
+        self.faults()
             .all(|f| matches!(f, Kill(id) | Pause(id) | Stop(id) if id.group().is_none()))
     }
 
@@ -146,13 +146,17 @@ impl Episode {
         use Fault::{FillDisk, Links, Pause, RepairLinks, SlowDisk, Stop};
         let mut since_repair = self.0.iter().rev().take_while(|f| **f != RepairLinks);
         !since_repair.any(|f| matches!(f, Links(..)))
-            && !(self.faults())
+            && !self
+                .faults()
                 .any(|f| matches!(f, Pause(_) | Stop(_) | FillDisk(..) | SlowDisk(..)))
     }
 
     /// Whether clients work during all of its faults.
     pub(crate) fn is_under_load(&self) -> bool {
-        !(self.0.iter()).any(|f| matches!(f, Fault::IdleMs(_) | Fault::AwaitExits))
+        !self
+            .0
+            .iter()
+            .any(|f| matches!(f, Fault::IdleMs(_) | Fault::AwaitExits))
     }
 
     pub(crate) fn is_single_kill(&self) -> bool {
@@ -173,7 +177,7 @@ impl Episode {
     /// Whether a link or a disk still works, but too slowly for clients.
     pub(crate) fn has_gray_failure(&self) -> bool {
         use Fault::{Links, SlowDisk};
-        (self.faults()).any(|f| {
+        self.faults().any(|f| {
             matches!(
                 f,
                 SlowDisk(..) | Links(.., LinkFault::LatencyMs(_) | LinkFault::Bandwidth(_))

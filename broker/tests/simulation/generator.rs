@@ -199,7 +199,9 @@ impl EpisodeGenerator<'_> {
     pub(crate) fn replaced_end_of_log(&mut self, cuts_off: bool) -> Vec<Fault> {
         let (master, slaves) = (self.master, self.slaves());
         let mut faults = vec![Fault::SlowDisk(master, 2_500), Fault::WaitMs(1_500)];
-        let restarts = (slaves.iter()).flat_map(|id| [Fault::Kill(*id), Fault::Recover(*id)]);
+        let restarts = slaves
+            .iter()
+            .flat_map(|id| [Fault::Kill(*id), Fault::Recover(*id)]);
         if cuts_off {
             // No name server tells them the master's address.
             let fault = self.pick(&[LinkFault::Stall, LinkFault::Stall, LinkFault::Reject]);

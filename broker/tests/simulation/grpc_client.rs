@@ -186,7 +186,9 @@ impl Clients {
                 message_id(&message.body),
                 message.system_properties.unwrap(),
             );
-            (self.ledger.lock()).check_redelivery(target.group, id, asked_at_ms);
+            self.ledger
+                .lock()
+                .check_redelivery(target.group, id, asked_at_ms);
             tracing::info!("message {id} is received over gRPC");
             let ack = AckMessageRequest {
                 group: group.clone(),

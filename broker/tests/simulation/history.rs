@@ -114,7 +114,9 @@ impl History {
                 let address = settled_master(&clients, group, &members).await?;
                 ensure!(clients.create_topic(&address, TOPIC, "").await);
                 ensure!(
-                    (clients.create_topic(&address, ORDERED_TOPIC, "+message.type=FIFO")).await
+                    clients
+                        .create_topic(&address, ORDERED_TOPIC, "+message.type=FIFO")
+                        .await
                 );
                 ensure!(clients.create_group(&address, &consumer_group(group)).await);
                 clients
@@ -222,7 +224,9 @@ impl History {
         let admin = self.workload.clients.admin.clone();
         let address = self.cluster.address(master);
         let has_slave = async move {
-            while !(admin.failover_status(&address).await)
+            while !admin
+                .failover_status(&address)
+                .await
                 .is_ok_and(|status| status.state.is_some_and(|state| state.in_sync.len() > 1))
             {
                 sleep(Duration::from_millis(TICK_MS)).await;
@@ -259,7 +263,9 @@ impl History {
             let address = self.cluster.address(master);
             let outcome = self.cluster.block_on(async move {
                 let target = Target { group, address };
-                (clients.send_padded(&target, (TOPIC, 1), Some(padding))).await
+                clients
+                    .send_padded(&target, (TOPIC, 1), Some(padding))
+                    .await
             });
             if !matches!(outcome, Some(SendOutcome::Acknowledged(_))) {
                 return;
@@ -426,7 +432,7 @@ impl History {
     fn check_single_leader(&mut self) {
         let deadline_ms = self.cluster.now_ms() + ELECTION_LIMIT_MS;
         while self.cluster.topology.mode == Mode::DLedger
-            && let Some((id, _)) = (self.cluster.roles().into_iter()).find(|(id, (role, _))| {
+            && let Some((id, _)) = self.cluster.roles().into_iter().find(|(id, (role, _))| {
                 *role == ReplicaRole::Master && !self.elected_masters().contains(id)
             })
         {

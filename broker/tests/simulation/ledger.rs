@@ -187,7 +187,8 @@ impl Ledger {
 
     /// After each step, with the machines whose masters have the highest terms of their groups.
     pub(crate) fn check_fencing(&mut self, masters: impl Iterator<Item = IpAddr>, now_ms: u64) {
-        (self.led_until_ms).extend(masters.map(|ip| (ip, now_ms + TICK_MS)));
+        self.led_until_ms
+            .extend(masters.map(|ip| (ip, now_ms + TICK_MS)));
         for &(id, stored) in &self.acknowledgements {
             let store_host = stored.host.ip();
             assert!(
@@ -228,7 +229,10 @@ impl Ledger {
 
     pub(crate) fn check_redelivery(&mut self, group: u8, id: MessageId, asked_at_ms: u64) {
         assert!(
-            (self.group(group).consumed.get(&id)).is_none_or(|at| *at >= asked_at_ms),
+            self.group(group)
+                .consumed
+                .get(&id)
+                .is_none_or(|at| *at >= asked_at_ms),
             "a message has come again after its acknowledgement: {id}"
         );
     }
@@ -244,14 +248,17 @@ impl Ledger {
     pub(crate) fn cut_power(&mut self, group: u8, at_ms: u64) {
         if self.expectations.may_lose_state {
             let synced_until_ms = at_ms.saturating_sub(UNSYNCED_MS);
-            (self.group(group).consumed).retain(|_, consumed_ms| *consumed_ms < synced_until_ms);
+            self.group(group)
+                .consumed
+                .retain(|_, consumed_ms| *consumed_ms < synced_until_ms);
         }
     }
 
     /// When the group first acknowledged a send that began at this time or later.
     pub(crate) fn first_acknowledgement(&self, group: u8, since_ms: u64) -> Option<u64> {
         let recent = self.sends.iter().rev();
-        (recent.take_while(|send| send.sent_at_ms >= since_ms))
+        recent
+            .take_while(|send| send.sent_at_ms >= since_ms)
             .filter(|s| s.group == Some(group) && matches!(s.outcome, SendOutcome::Acknowledged(_)))
             .map(|send| send.answered_at_ms)
             .min()

@@ -36,7 +36,11 @@ pub(crate) fn expire_files(history: &mut History, group: u8, rng: &mut Rng) {
     history.cluster.block_on(async move {
         add_key(&clients, group, &address).await;
         assert!(clients.create_topic(&address, "filler", "").await);
-        let send = |_| (clients.admin).call(&address, send_request("filler", 0, 2, "", &BODY));
+        let send = |_| {
+            clients
+                .admin
+                .call(&address, send_request("filler", 0, 2, "", &BODY))
+        };
         futures::future::try_join_all((0..MESSAGES_PER_FILE).map(send))
             .await
             .unwrap();
@@ -159,7 +163,12 @@ pub(crate) fn refill_after_expiry(seed: u64) {
             assert!(clients.create_topic(&address, &topic, "").await);
             let send = send_request(&topic, 0, 2, "", &BODY);
             clients.admin.call(&address, send).await.unwrap();
-            (clients.ledger.lock().group(0).resources).insert((ResourceKind::Topic, topic), true);
+            clients
+                .ledger
+                .lock()
+                .group(0)
+                .resources
+                .insert((ResourceKind::Topic, topic), true);
         });
     }
     history.settle();

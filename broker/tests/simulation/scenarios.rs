@@ -242,10 +242,17 @@ fn a_planned_change_keeps_every_concurrent_offset_commit() {
             let (clients, address) = (&clients, &address);
             let commits = (0..).zip(groups).map(|(step, group)| async move {
                 sleep(Duration::from_millis(step * TICK_MS)).await;
-                let commit = (clients.admin).update_consumer_offset(address, &group, TOPIC, 0, 0);
+                let commit = clients
+                    .admin
+                    .update_consumer_offset(address, &group, TOPIC, 0, 0);
                 commit.await.unwrap();
                 let resource = (ResourceKind::ConsumerOffset, group);
-                (clients.ledger.lock().group(0).resources).insert(resource, true);
+                clients
+                    .ledger
+                    .lock()
+                    .group(0)
+                    .resources
+                    .insert(resource, true);
             });
             join_all(commits).await;
         });
@@ -912,7 +919,10 @@ fn an_isolated_master_confirms_no_change_that_it_finds_unnecessary() {
                 match seed / 2 % 5 {
                     0 => admin.delete_user(&address, "x").await.is_ok(),
                     1 => admin.delete_topic_in_broker(&address, "x").await.is_ok(),
-                    2 => (admin.delete_subscription_group(&address, "x", true).await).is_ok(),
+                    2 => admin
+                        .delete_subscription_group(&address, "x", true)
+                        .await
+                        .is_ok(),
                     3 => clients.create_topic(&address, "x", "").await,
                     _ => clients.create_group(&address, "x").await,
                 }

@@ -76,7 +76,8 @@ impl Session {
     }
 
     pub(crate) async fn update_topic(&mut self, queues: &str, attributes: &str) -> Result<()> {
-        let update = (self.request(code::UPDATE_AND_CREATE_TOPIC))
+        let update = self
+            .request(code::UPDATE_AND_CREATE_TOPIC)
             .with_ext("readQueueNums", queues)
             .with_ext("writeQueueNums", queues)
             .with_ext("attributes", attributes);
@@ -167,6 +168,7 @@ impl Session {
 
     pub(crate) async fn expect_offset(&self, offset: Option<i64>) {
         let row = format!("/offsetTable/{0}@{0}/0", self.name);
-        (self.expect_row(code::GET_ALL_CONSUMER_OFFSET, &row, offset.into())).await;
+        self.expect_row(code::GET_ALL_CONSUMER_OFFSET, &row, offset.into())
+            .await;
     }
 }

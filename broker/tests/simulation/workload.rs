@@ -101,7 +101,9 @@ impl Workload {
     /// Starts a random operation at one of these brokers.
     pub(crate) fn draw(&mut self, cluster: &Cluster, brokers: &[ServerId], rng: &mut Rng) {
         let total: usize = WEIGHTS.iter().map(|(_, weight)| weight).sum();
-        let mut all = (WEIGHTS.iter()).flat_map(|(one, weight)| std::iter::repeat_n(*one, *weight));
+        let mut all = WEIGHTS
+            .iter()
+            .flat_map(|(one, weight)| std::iter::repeat_n(*one, *weight));
         let operation = all.nth(rng.usize(..total)).unwrap();
         let Some(&(mut broker)) = rng.choice(brokers) else {
             return;

@@ -161,7 +161,10 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
 
     // A member joins the in-sync set a moment before it can be elected (ADR 0010).
     let are_trusted = |status: &BrokerGroupFailoverStatus| {
-        (status.members.values()).all(|member| member.report.is_trusted)
+        status
+            .members
+            .values()
+            .all(|member| member.report.is_trusted)
     };
     group.status_when("both are trusted", are_trusted).await;
     drop(longer);

@@ -151,7 +151,10 @@ struct OrderedBatch {
 
 impl OrderedBatch {
     fn of(response: &RemotingCommand) -> Self {
-        let counts: BTreeMap<&str, u32> = (response.ext("orderCountInfo").unwrap().split(';'))
+        let counts: BTreeMap<&str, u32> = response
+            .ext("orderCountInfo")
+            .unwrap()
+            .split(';')
             .map(|entry| entry.rsplit_once(' ').unwrap())
             .map(|(key, count)| (key, count.parse().unwrap()))
             .collect();

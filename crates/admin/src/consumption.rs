@@ -159,7 +159,9 @@ fn decide(
     let is_committed =
         |m: &MessageExt| offsets(m).is_some_and(|at| at.consumer_offset > m.queue_offset);
     let order = |m: &MessageExt| (m.store_timestamp, m.physical_offset);
-    let newest = (copies.found.iter())
+    let newest = copies
+        .found
+        .iter()
         .filter(|(_, copy)| has_same_origin(copy, message))
         .filter(|(holder, copy)| holder != broker || order(copy) > order(message))
         .max_by_key(|(_, copy)| order(copy));
@@ -230,7 +232,9 @@ impl AdminClient {
             .await;
             let (stats, members) = (stats.ok(), members.ok().flatten());
             let place = (broker, address);
-            let mut copies = (self.failed_copies(place, &group, message, stats.as_ref())).await;
+            let mut copies = self
+                .failed_copies(place, &group, message, stats.as_ref())
+                .await;
             copies.is_complete &= is_indexed;
             let (state, copy) =
                 decide((broker, message), members.as_ref(), stats.as_ref(), &copies);

@@ -177,7 +177,9 @@ impl ConsumerGroupBrokerReports {
         let responded = !self.connections_by_broker.is_empty();
         let tags = tags.into_iter().map(Option::unwrap_or_default);
         let (now_ms, rates) = (now_ms(), self.history.trend());
-        let reports_failures = (reports.values().flatten())
+        let reports_failures = reports
+            .values()
+            .flatten()
             .flat_map(|info| info.status_table.values())
             .any(|status| status.consume_failed_tps > 0.0);
         let is_suspect = reports_failures

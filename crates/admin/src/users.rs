@@ -121,7 +121,10 @@ impl AdminClient {
         let is_new = |name: &str| !there.iter().any(|user| user.username == name);
         let mut copied = 0;
         let can_sign_in = |user: &UserInfo| user.password.as_deref() != Some("");
-        for user in (users.iter()).filter(|user| is_new(&user.username) && can_sign_in(user)) {
+        for user in users
+            .iter()
+            .filter(|user| is_new(&user.username) && can_sign_in(user))
+        {
             self.copy_user(to, user).await?;
             let subject = format!("User:{}", user.username);
             let own = |acl: &&AclInfo| acl.subject.as_ref() == Some(&subject);

@@ -106,7 +106,10 @@ pub fn read(
     }
     let mut words = start_command::unwrap(words, &variable)?.into_iter();
     line.args.extend(words.next());
-    line.script = (line.args.first()).and_then(|name| start_command::script(name));
+    line.script = line
+        .args
+        .first()
+        .and_then(|name| start_command::script(name));
     line.is_proxy_enabled = line.script == Some("mqproxy");
     let mut words = words
         .flat_map(split_options)

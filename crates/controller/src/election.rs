@@ -209,7 +209,7 @@ impl Controller {
             .replicas;
         let is_listed = |id: &ReplicaId| row.is_some_and(|row| row.members.contains_key(id));
         members.retain(|id, member| is_listed(id) || !member.is_silent(now));
-        let mut clusters = (row.map(|row| &row.cluster).into_iter()).chain(
+        let mut clusters = row.map(|row| &row.cluster).into_iter().chain(
             members
                 .values()
                 .map(|member| &member.last_heartbeat.cluster),
@@ -218,7 +218,11 @@ impl Controller {
             return Err(HeartbeatRejectionReason::OtherCluster(other.clone()));
         }
         let mut known = row.map(|row| row.members.clone()).unwrap_or_default();
-        known.extend((members.iter()).map(|(id, m)| (*id, m.last_heartbeat.addresses.clone())));
+        known.extend(
+            members
+                .iter()
+                .map(|(id, m)| (*id, m.last_heartbeat.addresses.clone())),
+        );
         let has_assigned_id = report.id == 0;
         if has_assigned_id {
             let same = known.iter().find(|(_, known)| **known == report.addresses);
@@ -328,7 +332,9 @@ impl Controller {
         let names: BTreeSet<_> = stored.chain(self.broker_groups.keys()).collect();
         let status = |name: &String| {
             let view = self.view(table, name, now);
-            let cluster = (view.committed_state.map(|row| &row.cluster))
+            let cluster = view
+                .committed_state
+                .map(|row| &row.cluster)
                 .or_else(|| view.alive().next().map(|report| &report.cluster))?;
             let liveness = |member: &ReplicaHeartbeatSession| ReplicaLiveness {
                 is_alive: member.is_alive(now),
@@ -370,9 +376,12 @@ impl Controller {
         let is_eligible =
             |report: &ReplicaHeartbeat| row.is_some_and(|row| is_eligible(row, report));
         let report = match target {
-            Some(id) => (view.alive().find(|report| report.id == id))
+            Some(id) => view
+                .alive()
+                .find(|report| report.id == id)
                 .ok_or(ControllerAdminError::NotAlive(id))?,
-            None => (view.alive())
+            None => view
+                .alive()
                 .filter(|report| master.is_none_or(|master| master.id != report.id))
                 .max_by_key(|r| (is_eligible(r), r.may_lead, view.log_rank(r)))
                 .ok_or(ControllerAdminError::NoSuccessor)?,
@@ -602,7 +611,8 @@ impl<'a> BrokerGroupElectionView<'a> {
         let has_resigned = vacancy == Some(ElectionReason::MasterResigned);
         let is_following =
             |report: &ReplicaHeartbeat| report.activity == ReplicaActivityInEpoch::Following;
-        let best = (self.alive())
+        let best = self
+            .alive()
             .filter(|report| is_eligible(row, report))
             .filter(|report| vacancy.is_some() || self.has_lost_master(row, report))
             .max_by_key(|report| {
@@ -672,7 +682,8 @@ impl<'a> BrokerGroupElectionView<'a> {
     /// The row with the current members and the master's proposal, if that is a change.
     fn update(&self, row: &ControllerBrokerGroupState) -> Option<ControllerBrokerGroupState> {
         let mut next = row.clone();
-        (next.members).extend(self.alive().map(|r| (r.id, r.addresses.clone())));
+        next.members
+            .extend(self.alive().map(|r| (r.id, r.addresses.clone())));
         let master = self
             .master(row)
             .filter(|r| r.seen_state_version == row.version);
@@ -709,7 +720,8 @@ impl<'a> BrokerGroupElectionView<'a> {
     /// The member for which the master shall resign.
     fn successor(&self, row: &ControllerBrokerGroupState) -> Option<ReplicaId> {
         let (master, requested) = (self.master(row)?, self.requested_successor(row));
-        let best = (self.alive())
+        let best = self
+            .alive()
             .filter(|r| is_eligible(row, r) && r.may_lead && r.id != master.id)
             .filter(|r| {
                 r.seen_epoch == row.epoch && r.activity == ReplicaActivityInEpoch::Following

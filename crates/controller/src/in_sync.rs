@@ -198,7 +198,8 @@ impl SyncStateSetTracker {
                 .as_ref()
                 .is_some_and(|set| set.contains(id))
         };
-        (self.slaves.iter())
+        self.slaves
+            .iter()
             .filter(move |(id, s)| {
                 s.is_joining_sync_state_set || self.committed_set.contains(id) || is_proposed(*id)
             })
@@ -243,19 +244,22 @@ impl SyncStateSetTracker {
     pub(crate) fn is_isolated(&mut self, now: Duration) -> bool {
         let timeout = self.election_timeout.duration();
         let has_lost_slave = self.awaited().any(|slave| !slave.is_within(timeout, now));
-        has_lost_slave && (self.marks(1).master_lease_until).is_some_and(|end| end + timeout < now)
+        has_lost_slave
+            && self
+                .marks(1)
+                .master_lease_until
+                .is_some_and(|end| end + timeout < now)
     }
 
     /// The current marks. `required` is the least number of in-sync members, with the master.
     pub fn marks(&mut self, required: usize) -> MasterAckAndReadLimits {
         let least = self.awaited().map(|slave| slave.acked_offset).min();
         debug_assert!(
-            (self
-                .committed_set
+            self.committed_set
                 .iter()
-                .chain(self.proposed_set.iter().flatten()))
-            .filter(|id| **id != self.master)
-            .all(|id| least.is_some_and(|least| least <= self.slaves[id].acked_offset)),
+                .chain(self.proposed_set.iter().flatten())
+                .filter(|id| **id != self.master)
+                .all(|id| least.is_some_and(|least| least <= self.slaves[id].acked_offset)),
             "the master waits for every member that could be elected"
         );
         self.confirm_offset = self.confirm_offset.max(least.unwrap_or(0));

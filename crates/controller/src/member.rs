@@ -115,7 +115,8 @@ impl ReplicaFailoverStateMachine {
 
     /// The election timeout of the group, or its own while it knows of no master.
     pub fn election_timeout(&self) -> ElectionTimeout {
-        (self.broker_group_state.as_ref())
+        self.broker_group_state
+            .as_ref()
             .map_or(self.last_sent_heartbeat.election_timeout, |state| {
                 state.election_timeout
             })
@@ -184,7 +185,9 @@ impl ReplicaFailoverStateMachine {
             may_lead,
             seen_epoch: state.map_or(self.epochs.highest(), |state| state.epoch),
             seen_state_version: self.persisted_state.seen_state_version,
-            proposed_in_sync: (self.sync_state_set_tracker.as_ref())
+            proposed_in_sync: self
+                .sync_state_set_tracker
+                .as_ref()
                 .and_then(|tracker| tracker.proposed_set().cloned()),
             ..std::mem::take(&mut self.last_sent_heartbeat)
         };
@@ -276,7 +279,9 @@ impl ReplicaFailoverStateMachine {
 
     /// Whether this is a master that can confirm nothing, and may have been replaced.
     pub fn is_isolated(&mut self, now: Duration) -> bool {
-        (self.sync_state_set_tracker.as_mut()).is_some_and(|tracker| tracker.is_isolated(now))
+        self.sync_state_set_tracker
+            .as_mut()
+            .is_some_and(|tracker| tracker.is_isolated(now))
     }
 
     /// What it must do now.
@@ -349,7 +354,8 @@ impl ReplicaFailoverStateMachine {
 
     /// Whether every member that could be elected after this epoch has the log up to `end`.
     pub fn is_replicated(&mut self, epoch: u64, end: u64) -> bool {
-        (self.tracker(epoch)).is_some_and(|tracker| tracker.marks(1).confirm_offset >= end)
+        self.tracker(epoch)
+            .is_some_and(|tracker| tracker.marks(1).confirm_offset >= end)
     }
 
     /// Ends the leadership of this epoch for good, so that the controller elects another master.
@@ -375,7 +381,10 @@ impl ReplicaFailoverStateMachine {
         master_end: u64,
     ) -> Option<u64> {
         let is_same_log = self.persisted_state.log_id == self.state().map(|state| state.log_id);
-        let before_epochs = (self.epochs.first_start(end)).min(master.first_start(master_end));
+        let before_epochs = self
+            .epochs
+            .first_start(end)
+            .min(master.first_start(master_end));
         let common = self.epochs.common_end(end, master, master_end);
         is_same_log.then(|| common.unwrap_or(before_epochs))
     }

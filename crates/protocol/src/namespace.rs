@@ -86,13 +86,18 @@ pub fn is_shared_topic(topic: &str) -> bool {
 }
 
 fn system_prefix(name: &str) -> Option<&'static str> {
-    (SYSTEM_PREFIXES.into_iter()).find(|prefix| name.starts_with(prefix))
+    SYSTEM_PREFIXES
+        .into_iter()
+        .find(|prefix| name.starts_with(prefix))
 }
 
 /// Splits a name at the place of its namespace.
 fn split_prefixes(name: &str) -> (&str, &str) {
     let mut rest = name;
-    while let Some(after) = (KIND_PREFIXES.iter()).find_map(|prefix| rest.strip_prefix(prefix)) {
+    while let Some(after) = KIND_PREFIXES
+        .iter()
+        .find_map(|prefix| rest.strip_prefix(prefix))
+    {
         rest = after;
     }
     name.split_at(name.len() - rest.len())
@@ -135,8 +140,10 @@ impl Namespace {
         let group_len = topic
             .strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
             .and_then(|name| {
-                let is_own =
-                    |own: &&str| (name.strip_prefix(own)).is_some_and(|rest| rest.starts_with('_'));
+                let is_own = |own: &&str| {
+                    name.strip_prefix(own)
+                        .is_some_and(|rest| rest.starts_with('_'))
+                };
                 name.find('+').or(group.filter(is_own).map(str::len))
             });
         match group_len {
@@ -148,7 +155,7 @@ impl Namespace {
     /// What a topic may stand for in a request that names no group, the most likely first.
     pub fn topic_candidates<'a>(&'a self, topic: &'a str) -> impl Iterator<Item = String> + 'a {
         let is_retry = topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) && topic.len() <= u8::MAX.into();
-        let separators = (topic.match_indices('_')).take_while(move |_| is_retry);
+        let separators = topic.match_indices('_').take_while(move |_| is_retry);
         std::iter::once(self.qualify_topic(topic, None))
             .chain(separators.map(move |(at, _)| self.qualify_pop_retry_topic(topic, at)))
     }

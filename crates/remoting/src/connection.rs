@@ -1022,14 +1022,16 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     #[inline]
     fn run_service_timer(&mut self, now: Instant, local: &mut S::ConnectionState) {
         if self.service_timer.is_some_and(|at| at <= now) {
-            (self.service).on_timer(self.connection, local, &mut self.output.tail);
+            self.service
+                .on_timer(self.connection, local, &mut self.output.tail);
             self.end_batch(local);
         }
     }
 
     #[inline]
     fn end_batch(&mut self, local: &mut S::ConnectionState) {
-        (self.service).batch_end(self.connection, local, &mut self.output.tail);
+        self.service
+            .batch_end(self.connection, local, &mut self.output.tail);
         self.service_timer = self.service.timer(local);
     }
 

@@ -88,7 +88,9 @@ impl EventLoop {
 
     fn start(&self, task: impl Future<Output = ()> + Send + 'static) -> Task<()> {
         let scheduler = Arc::clone(&self.0);
-        (scheduler.drivers_spawned).get_or_init(|| scheduler.spawn_drivers());
+        scheduler
+            .drivers_spawned
+            .get_or_init(|| scheduler.spawn_drivers());
         let (runnable, task) = async_task::Builder::new()
             .propagate_panic(true)
             .spawn(|()| task, move |runnable| scheduler.schedule(runnable));

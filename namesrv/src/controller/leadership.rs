@@ -90,7 +90,9 @@ impl ControllerLeaderState {
     }
 
     fn is_confirmed_within(&self, lease: Duration, now: Duration) -> bool {
-        let recent = (self.heartbeat_acked_at_by_follower.values())
+        let recent = self
+            .heartbeat_acked_at_by_follower
+            .values()
             .filter(|sent_at| now < **sent_at + lease);
         recent.count() >= self.followers_needed_for_quorum
     }
@@ -103,7 +105,9 @@ impl ControllerLeaderState {
     /// Whether the outcome of a change of this group is unknown.
     pub(super) fn is_changing(&self, group: &str) -> bool {
         self.staged_changes_by_broker_name.contains_key(group)
-            || (self.uncommitted_proposal.as_ref())
+            || self
+                .uncommitted_proposal
+                .as_ref()
                 .is_some_and(|proposal| proposal.changed_groups.contains(group))
     }
 

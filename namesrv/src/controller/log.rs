@@ -63,7 +63,9 @@ impl RaftLogFileContents {
         let positions = contents.entries.iter().map(|entry| entry.position);
         let mut numbers = positions.chain([contents.base_index, contents.base_position]);
         // Indices and positions must have room to grow.
-        (numbers.all(|number| i64::try_from(number).is_ok())).then_some(contents)
+        numbers
+            .all(|number| i64::try_from(number).is_ok())
+            .then_some(contents)
     }
 }
 

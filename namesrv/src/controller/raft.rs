@@ -227,7 +227,9 @@ impl ControllerRaftDriver {
         let mut state = self.shared.state.lock();
         let is_new_leader = followed.is_some() && followed != state.followed_leader_id;
         (state.term, state.followed_leader_id) = (role.term, followed);
-        let ended = (state.leadership).take_if(|own| !leads || own.term != role.term);
+        let ended = state
+            .leadership
+            .take_if(|own| !leads || own.term != role.term);
         let begins = leads && state.leadership.is_none();
         if begins {
             // The member is `Leading` only when the entries of earlier terms are committed.
@@ -237,7 +239,10 @@ impl ControllerRaftDriver {
                 role.term, table, voters, timeout, now,
             ));
         }
-        let changed = (state.leadership.as_mut()).map_or_else(Vec::new, |own| own.commit(applied));
+        let changed = state
+            .leadership
+            .as_mut()
+            .map_or_else(Vec::new, |own| own.commit(applied));
         for (old, row) in &changed {
             if old.as_ref().is_none_or(|old| old.epoch != row.epoch) {
                 let reason = row.election.reason.to_string();

@@ -330,8 +330,9 @@ impl ControllerRequestProcessor {
         }
         let mut signed = RequestSignatureFields::read(&view.header, view.body);
         let user = signed.access_key();
-        let mut named =
-            (accounts.iter()).filter(|a| user.as_deref() == Some(a.access_key.as_str()));
+        let mut named = accounts
+            .iter()
+            .filter(|a| user.as_deref() == Some(a.access_key.as_str()));
         if !named.any(|account| signed.is_signed_by(&SigningKey::new(&account.secret_key))) {
             return Err(ControllerRequestError::Unsigned);
         }
@@ -493,7 +494,7 @@ impl ControllerRequestProcessor {
     async fn heartbeat(&self, term: u64, group: &str, id: ReplicaId) -> Result<RemotingCommand> {
         let scope = (term, Some(group));
         let decide = |own: &mut ControllerLeaderState, now| {
-            let change = (own.master_elector).decide(
+            let change = own.master_elector.decide(
                 &own.committed_table,
                 group,
                 now,
@@ -565,7 +566,10 @@ impl ControllerRequestProcessor {
         let request = |own: &mut ControllerLeaderState, now| {
             let epoch = row_of(own, &fields.cluster_name, group)?.map_or(0, |row| row.epoch);
             let (table, times) = (&own.committed_table, (now, runtime::time::unix_ms()));
-            match (own.master_elector).promote(table, group, target, fields.accept_loss, times)? {
+            match own
+                .master_elector
+                .promote(table, group, target, fields.accept_loss, times)?
+            {
                 MasterPromotionOutcome::Awaited(id) => Ok((id, epoch, None)),
                 MasterPromotionOutcome::Forced(change, loss) => {
                     let id = change.state.as_ref().map_or(0, |row| row.master);
@@ -599,7 +603,8 @@ impl ControllerRequestProcessor {
         let members = row.members.into_iter();
         let body = ElectMasterResponseBody {
             broker_member_group: BrokerMemberGroup {
-                broker_addrs: (members.map(|(id, at)| (id.cast_signed(), at.for_clients)))
+                broker_addrs: members
+                    .map(|(id, at)| (id.cast_signed(), at.for_clients))
                     .collect(),
                 broker_name: row.broker_name,
                 cluster: row.cluster,
@@ -618,7 +623,9 @@ impl ControllerRequestProcessor {
         let scope = (term, Some(group));
         let ids = fields.broker_controller_ids_to_clean.split(';');
         let ids = ids.map(str::trim).filter(|id| !id.is_empty());
-        let ids: Vec<ReplicaId> = (ids.map(|id| id.parse().ok()).collect::<Option<_>>())
+        let ids: Vec<ReplicaId> = ids
+            .map(|id| id.parse().ok())
+            .collect::<Option<_>>()
             .ok_or_else(|| invalid("brokerControllerIdsToClean: expected ids such as `1;2`"))?;
         let forget = |own: &mut ControllerLeaderState, now| {
             row_of(own, &fields.cluster_name, group)?;

@@ -85,10 +85,13 @@ impl ControllerSettings {
         )?;
         let other = other.filter(|_| first.is_some());
         // Apache's tools sign with the account as it was given.
-        let accounts =
-            (first.into_iter().chain(other)).flat_map(|given| [given.for_controller(), given]);
-        let peers =
-            (by_name.into_iter()).map(|(name, (address, _))| ControllerPeer { name, address });
+        let accounts = first
+            .into_iter()
+            .chain(other)
+            .flat_map(|given| [given.for_controller(), given]);
+        let peers = by_name
+            .into_iter()
+            .map(|(name, (address, _))| ControllerPeer { name, address });
         Ok(Some(Self {
             dledger_group: config.controller_d_leger_group.clone(),
             peers: (1..).zip(peers).collect(),
@@ -134,7 +137,10 @@ fn parse_peers(list: &str) -> Result<BTreeMap<String, (String, u16)>, InvalidCon
         });
         let (name, address, port) =
             parsed.ok_or_else(|| invalid(format!("`{entry}` is not nK-host:port")))?;
-        if (peers.insert(name.to_owned(), (address.to_owned(), port))).is_some() {
+        if peers
+            .insert(name.to_owned(), (address.to_owned(), port))
+            .is_some()
+        {
             return Err(invalid(format!("the id {name} occurs twice")));
         }
     }

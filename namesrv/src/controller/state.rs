@@ -104,7 +104,9 @@ impl SharedControllerLeadershipState {
         page.counters(
             "rocketmq_controller_elections",
             "masters that this name server has elected as leader, by reason",
-            (elections.map(|(reason, count)| (vec![("reason", reason.clone())], *count))).collect(),
+            elections
+                .map(|(reason, count)| (vec![("reason", reason.clone())], *count))
+                .collect(),
         );
     }
 }

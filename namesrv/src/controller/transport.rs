@@ -71,7 +71,9 @@ impl RaftPeerSender {
             let request = RemotingCommand::request(request_code::CONTROLLER_RAFT_MESSAGE)
                 .with_ext(IDENTITY_FIELD, &self.controller_identity)
                 .with_body(body);
-            let call = (self.client).invoke_or_disconnect(address, request, SEND_TIMEOUT);
+            let call = self
+                .client
+                .invoke_or_disconnect(address, request, SEND_TIMEOUT);
             let reason = match call.await {
                 Ok(response) if response.is_success() => {
                     if outage.record_success(Instant::now()).is_some() {

@@ -84,7 +84,9 @@ impl TestController {
         let addresses: Vec<_> = (0..count)
             .map(|_| format!("127.0.0.1:{}", free_port()))
             .collect();
-        let list: Vec<_> = (addresses.iter().enumerate())
+        let list: Vec<_> = addresses
+            .iter()
+            .enumerate()
             .map(|(k, at)| format!("n{k}-{at}"))
             .collect();
         let mut peers = Vec::new();

@@ -123,7 +123,9 @@ fn status(
     RocketBackupStatus {
         observed_generation: generation,
         phase: Some(phase),
-        conditions: ([says].into_iter().chain(goes_on))
+        conditions: [says]
+            .into_iter()
+            .chain(goes_on)
             .map(|says| condition(says, generation, before, now))
             .collect(),
         ..RocketBackupStatus::default()

@@ -296,7 +296,10 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     } else if cluster.hibernated {
         hibernate::keep_sizes(&mut cluster, observed);
         resize::BrokerGroupResizePlan {
-            waiting: (observed.pods.first()).map(|pod| format!("{} is being stopped", pod.name)),
+            waiting: observed
+                .pods
+                .first()
+                .map(|pod| format!("{} is being stopped", pod.name)),
             ..resize::BrokerGroupResizePlan::default()
         }
     } else {
@@ -325,7 +328,9 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     }
     objects.pod_disruption_budgets = disruption_budget::build(&cluster, |name| {
         let is_surplus = is_surplus_member(&cluster, name);
-        (observed.pod(name)).map_or(is_surplus, |pod| !pod.ready && (pod.ignored || is_surplus))
+        observed
+            .pod(name)
+            .map_or(is_surplus, |pod| !pod.ready && (pod.ignored || is_surplus))
     });
     scaling::lost::record(&cluster, observed, &mut objects);
     let last_good = guard.last_good_versions();
@@ -374,8 +379,9 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     let refusals = [claims, refusals].concat();
     let restarts = roll.restarts;
     debug_assert!(
-        (restarts.iter())
-            .all(|a| (restarts.iter()).all(|b| a == b || a.stateful_set != b.stateful_set)),
+        restarts.iter().all(|a| restarts
+            .iter()
+            .all(|b| a == b || a.stateful_set != b.stateful_set)),
         "one pod of a group restarts at a time: {restarts:?}"
     );
     let promotion = migration::promotion(&cluster, observed, &roll.outdated);
@@ -519,9 +525,12 @@ fn keep_claims(
         };
         let replaced = &cluster.broker.replaced_volumes;
         // A claim can grow only when it is bound.
-        let staying = (observed.claims_of(&name))
+        let staying = observed
+            .claims_of(&name)
             .filter(|(pod, claim)| !replaced.contains(*pod) && claim.volume.is_some());
-        let smallest = (staying.map(|(_, claim)| &claim.size)).min_by_key(|size| size_bytes(size));
+        let smallest = staying
+            .map(|(_, claim)| &claim.size)
+            .min_by_key(|size| size_bytes(size));
         let is_broker = name != names::name_server(&cluster.name);
         let Some(live) = observed.stateful_set(&name) else {
             // Volumes that were kept grow like any others, and the status has their real size.
@@ -601,7 +610,8 @@ pub(crate) fn volume_size(
     observed: &ObservedCluster,
     stateful_sets: impl IntoIterator<Item = String>,
 ) -> Option<String> {
-    (stateful_sets.into_iter())
+    stateful_sets
+        .into_iter()
         .filter_map(|name| observed.stateful_set(&name)?.spec.as_ref())
         .filter_map(|spec| claim_size(spec.volume_claim_templates.as_ref()?))
         .max_by_key(|size| size_bytes(size))
@@ -706,7 +716,9 @@ fn stale_address<'a>(observed: &ObservedCluster, pod: &'a ObservedPod) -> Option
     if listed.contains(observed.broker_ips.get(&pod.name)?) {
         return None;
     }
-    (listed.iter()).find(|ip| observed.broker_ips.values().all(|own| own != *ip))
+    listed
+        .iter()
+        .find(|ip| observed.broker_ips.values().all(|own| own != *ip))
 }
 
 /// Whether a broker of a group with copies has what the others have.

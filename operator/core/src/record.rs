@@ -88,8 +88,9 @@ impl StatefulSetRecord {
     pub fn read_all<'a>(objects: impl IntoIterator<Item = &'a ObjectMeta>) -> StatefulSetRecords {
         let mut records = StatefulSetRecords::new();
         let mut seen = BTreeSet::new();
-        let texts =
-            (objects.into_iter()).filter_map(|meta| meta.name.as_ref().zip(annotation(meta)));
+        let texts = objects
+            .into_iter()
+            .filter_map(|meta| meta.name.as_ref().zip(annotation(meta)));
         for (name, text) in texts.filter(|copy| seen.insert(*copy)) {
             let Ok(record) = serde_json::from_str::<Self>(text) else {
                 continue;
@@ -222,7 +223,10 @@ impl AppliedPodSettings {
     /// Whether there are containers that make or restore backups.
     pub(crate) fn has_tools(&self) -> bool {
         self.template.spec.iter().any(|pod| {
-            let mut all = (pod.containers.iter()).chain(pod.init_containers.iter().flatten());
+            let mut all = pod
+                .containers
+                .iter()
+                .chain(pod.init_containers.iter().flatten());
             all.any(|container| is_tool(container, &self.tools_image))
         })
     }
@@ -242,8 +246,11 @@ impl AppliedPodSettings {
         }
         let image = std::mem::replace(&mut self.tools_image, other.tools_image.clone());
         let is_tool = |container: &Container| is_tool(container, &image);
-        let restores =
-            (pod.init_containers.iter().flatten()).any(|own| is_tool(own) && own.name == RESTORE);
+        let restores = pod
+            .init_containers
+            .iter()
+            .flatten()
+            .any(|own| is_tool(own) && own.name == RESTORE);
         for all in std::iter::once(&mut pod.containers).chain(&mut pod.init_containers) {
             all.retain(|container| !is_tool(container) || restores || other.has_tools);
             for container in all.iter_mut().filter(|container| is_tool(container)) {

@@ -247,17 +247,19 @@ pub fn issue_certificate(
 }
 
 fn listener_hosts(cluster: &ValidatedClusterSpec) -> BTreeSet<String> {
-    (cluster
+    cluster
         .listeners
         .iter()
-        .flat_map(ListenerSpec::certificate_hosts))
-    .collect()
+        .flat_map(ListenerSpec::certificate_hosts)
+        .collect()
 }
 
 /// Whether the servers' certificate in a Secret was issued for the hosts of all listeners.
 pub fn covers_listeners(cluster: &ValidatedClusterSpec, secret: &SecretData) -> bool {
     let issued = value(secret, LISTENER_HOSTS);
-    (listener_hosts(cluster).iter()).all(|host| issued.lines().any(|line| line == host))
+    listener_hosts(cluster)
+        .iter()
+        .all(|host| issued.lines().any(|line| line == host))
 }
 
 /// A new certificate for a user. It is not valid for a server, so its holder cannot replicate or
@@ -287,7 +289,9 @@ fn sign(
     );
     parameters.use_authority_key_identifier_extension = true;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    (parameters.extended_key_usages).push(ExtendedKeyUsagePurpose::ClientAuth);
+    parameters
+        .extended_key_usages
+        .push(ExtendedKeyUsagePurpose::ClientAuth);
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let mut made = pair(parameters.signed_by(&key, &issuer)?.pem(), &key);
     made.insert(CA_CERTIFICATE.to_owned(), authority::trust_bundle(ca));

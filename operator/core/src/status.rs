@@ -165,7 +165,10 @@ pub fn status(
 ) -> RocketClusterStatus {
     let cluster = &plan.cluster;
     let wanted = desired_pods(cluster);
-    let groups: Vec<ObservedBrokerGroup> = (cluster.broker.groups.keys())
+    let groups: Vec<ObservedBrokerGroup> = cluster
+        .broker
+        .groups
+        .keys()
         .map(|group| ObservedBrokerGroup::observe(cluster, observed, *group))
         .collect();
     let unwell: Vec<(&DesiredPod, String)> = wanted
@@ -205,7 +208,8 @@ pub fn status(
         backups::overdue(observed),
         backups::failed_drill(restore_drill.as_ref()),
     ];
-    let of_groups = (groups.iter())
+    let of_groups = groups
+        .iter()
         .filter_map(|group| failover::degraded_reason(cluster, group, &waiting, rolls, now));
     let of_groups = of_groups.take(MAX_LISTED_PODS);
     for (reason, message) in others.into_iter().flatten().chain(of_groups) {
@@ -238,7 +242,10 @@ pub fn status(
 
     let brokers_with = |is_it: fn(&&BrokerStatus) -> bool| count(rows.iter().filter(is_it).count());
     let has_copies = groups.iter().any(|group| group.brokers.len() > 1);
-    let with_shared_size = (cluster.broker.groups.iter())
+    let with_shared_size = cluster
+        .broker
+        .groups
+        .iter()
         .filter(|(_, pool)| pool.size.is_none())
         .map(|(group, _)| names::broker_group(&cluster.name, *group));
     let mut status = RocketClusterStatus {
@@ -264,7 +271,8 @@ pub fn status(
         overrides: overrides(cluster, observed),
         broker_volume_size: volume_size(observed, with_shared_size),
         name_server_volume_size: volume_size(observed, [names::name_server(&cluster.name)]),
-        broker_groups: (groups.iter())
+        broker_groups: groups
+            .iter()
             .zip(rows.chunk_by(|a, b| a.name == b.name))
             .map(|(group, brokers)| group_status(cluster, group, brokers))
             .collect(),
@@ -417,7 +425,9 @@ fn name_servers_status(
             format!("{host}:{NAME_SERVER_PORT}")
         })
         .collect();
-    let pods: Vec<NameServerPodStatus> = (desired_pods(cluster).into_iter().rev())
+    let pods: Vec<NameServerPodStatus> = desired_pods(cluster)
+        .into_iter()
+        .rev()
         .filter(|wanted| wanted.component == ClusterComponent::NameServer)
         .map(|wanted| NameServerPodStatus {
             ready: check_healthy(observed, &wanted, None).is_ok(),
@@ -667,7 +677,9 @@ pub fn failed(
     } else {
         was_refused.unwrap_or_else(|| ConditionUpdate::new(RECONCILING, true, reason, message))
     };
-    (status.conditions).retain(|c| ![RECONCILING, STALLED].contains(&c.type_.as_str()));
+    status
+        .conditions
+        .retain(|c| ![RECONCILING, STALLED].contains(&c.type_.as_str()));
     for says in [
         ConditionUpdate::new(READY, false, reason, message),
         ConditionUpdate::new(DEGRADED, true, reason, message),
@@ -971,7 +983,9 @@ fn group_status(
     group: &ObservedBrokerGroup,
     brokers: &[BrokerStatus],
 ) -> BrokerGroupStatus {
-    let master = (brokers.iter()).find(|row| row.role == Some(BrokerStatusRole::Master));
+    let master = brokers
+        .iter()
+        .find(|row| row.role == Some(BrokerStatusRole::Master));
     BrokerGroupStatus {
         name: group.name.clone(),
         pool: Some(cluster.broker.pool(group.group).name.clone()).filter(|name| !name.is_empty()),
@@ -1013,7 +1027,9 @@ fn broker_status(
             .broker_ips
             .get(&wanted.pod)
             .map(|ip| host_port(ip, BROKER_PORT)),
-        listener_addresses: (observed.listeners.iter())
+        listener_addresses: observed
+            .listeners
+            .iter()
             .filter_map(|(name, own)| Some((name.clone(), own.brokers.get(&wanted.pod)?.clone())))
             .collect(),
         ready,

@@ -125,7 +125,9 @@ impl LossPrediction {
             }
         }
         affected.stopped.retain(|name| !writable.contains(name));
-        (affected.partly_stopped).retain(|name| writable.contains(name));
+        affected
+            .partly_stopped
+            .retain(|name| writable.contains(name));
         affected
     }
 }
@@ -134,7 +136,9 @@ impl LossPrediction {
 pub fn placements(status: &RocketClusterStatus) -> impl Iterator<Item = (&String, &PodPlacement)> {
     let name_servers = status.name_servers.iter().flat_map(|all| &all.pods);
     let brokers = status.brokers.iter().map(|row| (&row.pod, &row.placement));
-    (name_servers.map(|row| (&row.pod, &row.placement))).chain(brokers)
+    name_servers
+        .map(|row| (&row.pod, &row.placement))
+        .chain(brokers)
 }
 
 /// What the cluster can do after it has lost all pods in `lost` at once.
@@ -144,12 +148,15 @@ pub fn predict(
     lost: &FailureDomain,
 ) -> LossPrediction {
     let all = || status.name_servers.iter().flat_map(|all| &all.pods);
-    let name_servers = (all().filter(|row| row.ready && !lost.contains(&row.placement))).count();
+    let name_servers = all()
+        .filter(|row| row.ready && !lost.contains(&row.placement))
+        .count();
     let has_controller = name_servers > all().count() / 2;
     // The rows are sorted by group.
     let groups = status.brokers.chunk_by(|a, b| a.name == b.name);
     LossPrediction {
-        lost_pods: (placements(status).filter(|(_, place)| lost.contains(place)))
+        lost_pods: placements(status)
+            .filter(|(_, place)| lost.contains(place))
             .map(|(pod, _)| pod.clone())
             .collect(),
         name_servers,
@@ -167,7 +174,9 @@ fn predict_group(
 ) -> Option<BrokerGroupPrediction> {
     let first = brokers.first()?;
     let group = names::group_of(&first.pod)?;
-    let (gone, left): (Vec<_>, Vec<_>) = (brokers.iter().filter(|broker| broker.ready))
+    let (gone, left): (Vec<_>, Vec<_>) = brokers
+        .iter()
+        .filter(|broker| broker.ready)
         .partition(|broker| lost.contains(&broker.placement));
     let is_master = |broker: &&BrokerStatus| broker.role == Some(BrokerStatusRole::Master);
     let is_open = |broker: &&BrokerStatus| !cluster.broker.fenced.contains(&broker.pod);

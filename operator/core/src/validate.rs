@@ -225,7 +225,9 @@ pub enum BrokerGroupCloseReason {
 impl ValidatedBrokerSpec {
     /// Whether [`Self::restore`] stands for `backup.restoreWhenEmpty`.
     pub fn restores_when_empty(&self) -> bool {
-        (self.backup.as_ref()).is_some_and(|backup| backup.restore_when_empty)
+        self.backup
+            .as_ref()
+            .is_some_and(|backup| backup.restore_when_empty)
     }
 
     /// The number of brokers that a group should have now.
@@ -475,7 +477,9 @@ pub fn validate(
             shutdown_drain_ms,
             storage: spec.broker.storage.clone(),
             backup: spec.broker.backup.clone(),
-            restore: (spec.restore().cloned())
+            restore: spec
+                .restore()
+                .cloned()
                 .or_else(|| spec.broker.backup.as_ref()?.own_backups()),
             restored: cluster
                 .status
@@ -598,7 +602,10 @@ fn check_workloads(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
 
 /// The address of the object store is in a Secret, so only the user can write its rule.
 fn check_egress(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
-    let egress = (spec.network_policy.as_ref()).and_then(|policy| policy.egress.as_ref());
+    let egress = spec
+        .network_policy
+        .as_ref()
+        .and_then(|policy| policy.egress.as_ref());
     let uses_object_store = spec.broker.backup.is_some() || spec.restore().is_some();
     if uses_object_store && egress.is_some_and(|egress| egress.additional_rules.is_empty()) {
         problems.add(
@@ -941,7 +948,10 @@ fn check_security(
     security: &SecuritySettings,
     problems: &mut SpecFieldErrors,
 ) {
-    let overlap = (spec.security.as_ref()).and_then(|security| security.ca_renewal?.overlap);
+    let overlap = spec
+        .security
+        .as_ref()
+        .and_then(|security| security.ca_renewal?.overlap);
     problems.duration(
         "spec.security.caRenewal.overlap",
         overlap,

@@ -140,7 +140,8 @@ fn every_list_in_a_status_has_a_key_and_a_bound() {
             let keys = schema["x-kubernetes-list-map-keys"].as_array();
             let required = schema["items"]["required"].as_array();
             let is_keyed = match schema["x-kubernetes-list-type"].as_str() {
-                Some("map") => (keys.zip(required))
+                Some("map") => keys
+                    .zip(required)
                     .is_some_and(|(keys, required)| keys.iter().all(|key| required.contains(key))),
                 other => other == Some("set"),
             };

@@ -268,12 +268,18 @@ impl ClusterAdmin for RemotingClusterAdmin {
 
     async fn is_elected(&self, broker: &str, identity: &MemberIdentity) -> bool {
         let master = match identity {
-            MemberIdentity::DLedger { .. } => {
-                (self.admin.dledger_status(broker).await.ok()).and_then(dledger_leader)
-            }
-            MemberIdentity::Failover { .. } => {
-                (self.admin.failover_status(broker).await.ok()).and_then(failover_master)
-            }
+            MemberIdentity::DLedger { .. } => self
+                .admin
+                .dledger_status(broker)
+                .await
+                .ok()
+                .and_then(dledger_leader),
+            MemberIdentity::Failover { .. } => self
+                .admin
+                .failover_status(broker)
+                .await
+                .ok()
+                .and_then(failover_master),
         };
         master.as_ref() == Some(identity)
     }
@@ -473,14 +479,17 @@ impl RemotingClusterAdmin {
             config_hash: config.config_hash.filter(|hash| !hash.is_empty()),
             version: runtime.version_desc,
             registered: !listed.is_empty() && listed.iter().all(expected),
-            group_ips: (tables.iter())
+            group_ips: tables
+                .iter()
                 .filter_map(|table| table.broker_addr_table.get(&target.broker_name))
                 .flat_map(|group| group.broker_addrs.values())
                 .map(|address| ip_of(address).to_owned())
                 .collect(),
             broker_id: listed.first().copied().flatten(),
             not_ready: runtime.not_ready_reason.map(without_lag),
-            uses_pod_ip: (config.values.get("brokerIP2"))
+            uses_pod_ip: config
+                .values
+                .get("brokerIP2")
                 .is_some_and(|ip| ip == ip_of(&target.address)),
             values: config
                 .values
@@ -570,10 +579,12 @@ fn member_from_dledger(status: &DLedgerStatus) -> ObservedRaftMember {
 
 /// Who a member says that it is, if it leads.
 fn dledger_leader(status: DLedgerStatus) -> Option<MemberIdentity> {
-    (member_from_dledger(&status).leads).then_some(MemberIdentity::DLedger {
-        group: status.group,
-        id: status.self_id,
-    })
+    member_from_dledger(&status)
+        .leads
+        .then_some(MemberIdentity::DLedger {
+            group: status.group,
+            id: status.self_id,
+        })
 }
 
 /// Who a member says that it is, if it is the master.

@@ -47,15 +47,21 @@ pub async fn execute(
     if let Some(step) = plan.member_step() {
         match executor.change_members(step).await {
             Ok(event) => report.events.push(event),
-            Err(why) => (report.waiting).add(WaitReason::MembershipChangeFailed, Some(why)),
+            Err(why) => report
+                .waiting
+                .add(WaitReason::MembershipChangeFailed, Some(why)),
         }
     }
     let (not_scaled, not_announced) = (
         executor.scale().await.err(),
         executor.publish_external_addresses().await,
     );
-    (report.waiting).add(WaitReason::MetadataCopyFailed, not_scaled);
-    (report.waiting).add(WaitReason::ExternalAddress, not_announced);
+    report
+        .waiting
+        .add(WaitReason::MetadataCopyFailed, not_scaled);
+    report
+        .waiting
+        .add(WaitReason::ExternalAddress, not_announced);
     executor.configure(&mut report).await;
     executor.configure_sources(&mut report).await;
     report
@@ -139,7 +145,11 @@ impl ReconcilePlanExecutor<'_> {
     async fn publish_external_addresses(&self) -> Option<String> {
         self.plan.cluster.listeners.first()?;
         let table = listeners::address_mapping(self.observed);
-        let mut missing = (self.observed.listeners.values()).find_map(|own| own.missing.clone());
+        let mut missing = self
+            .observed
+            .listeners
+            .values()
+            .find_map(|own| own.missing.clone());
         for (pod, ip) in listeners::name_servers(&self.plan.cluster, self.observed) {
             let (name, server) = (&pod.name, host_port(ip, NAME_SERVER_PORT));
             if let Err(e) = self.admin.publish_external_addresses(&server, &table).await {

@@ -126,7 +126,8 @@ async fn missing_metadata(
                 .iter()
                 .any(|(queue, offset)| own(queue) < Some(offset))
         });
-        missing = (topic.map(|name| format!("the topic {name}")))
+        missing = topic
+            .map(|name| format!("the topic {name}"))
             .or(behind.map(|(key, _)| format!("the offsets of {key}")));
         if missing.is_none() {
             break;

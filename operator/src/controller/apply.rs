@@ -93,7 +93,9 @@ pub(super) async fn apply(
 /// The name and the type of the listener to which a Service belongs.
 fn listener_of(service: &ObjectMeta) -> Option<(&String, &String)> {
     let labels = service.labels.as_ref()?;
-    (labels.get(LABEL_LISTENER)).zip(labels.get(LABEL_LISTENER_TYPE))
+    labels
+        .get(LABEL_LISTENER)
+        .zip(labels.get(LABEL_LISTENER_TYPE))
 }
 
 /// Whether a server does not have the TLS, or does not ask for the users, that the spec demands of
@@ -103,12 +105,17 @@ fn lacks_security(cluster: &RocketCluster, observed: &ObservedCluster, listener:
         return false;
     };
     let enforcing = SecurityEnforcementMode::Enforcing;
-    let needs_users = (wanted.authentication.as_ref()).is_some_and(|users| users.mode == enforcing);
+    let needs_users = wanted
+        .authentication
+        .as_ref()
+        .is_some_and(|users| users.mode == enforcing);
     let mut listeners = cluster.spec.listeners.iter();
     let own_tls = listeners
         .find(|own| own.name == listener)
         .and_then(|own| own.tls);
-    let is_enforcing = (own_tls.map(|tls| tls.mode)).or(wanted.tls.as_ref().map(|tls| tls.mode))
+    let is_enforcing = own_tls
+        .map(|tls| tls.mode)
+        .or(wanted.tls.as_ref().map(|tls| tls.mode))
         == Some(enforcing);
     let mut pods = observed.pods.iter().filter(|pod| !pod.ignored);
     observed.unusable_tls_secret.is_some()
@@ -116,7 +123,7 @@ fn lacks_security(cluster: &RocketCluster, observed: &ObservedCluster, listener:
             let lacks_tls = wanted.tls.as_ref().is_some_and(|tls| {
                 let admits_anybody =
                     tls.require_client_certificates && !pod.requires_client_certificates;
-                (pod.tls.as_ref()).is_none_or(|own| {
+                pod.tls.as_ref().is_none_or(|own| {
                     tls.mode == enforcing && (own.mode != enforcing || admits_anybody)
                 })
             });
@@ -138,7 +145,8 @@ async fn apply_optional<K: ManagedResource>(
     objects: &[K],
     children: &OwnedKubeObjects,
 ) -> Result<Vec<RejectedSpecChange>, Error> {
-    let applied: Vec<_> = (objects.iter())
+    let applied: Vec<_> = objects
+        .iter()
         .map(|object| apply_one(context, cluster, object, children))
         .collect();
     let results: Vec<_> = stream::iter(applied)

@@ -27,12 +27,14 @@ pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
         .iter()
         .flat_map(|status| status.container_statuses.iter().flatten());
     let ends = Vec::from_iter(
-        (statuses.filter(|container| container.name.starts_with(IMAGE_CHECK))).map(|container| {
-            container
-                .state
-                .as_ref()
-                .and_then(|state| state.terminated.as_ref())
-        }),
+        statuses
+            .filter(|container| container.name.starts_with(IMAGE_CHECK))
+            .map(|container| {
+                container
+                    .state
+                    .as_ref()
+                    .and_then(|state| state.terminated.as_ref())
+            }),
     );
     let outcome = if let Some(end) = ends.iter().flatten().find(|end| end.exit_code != 0) {
         let message = end

@@ -73,7 +73,10 @@ impl RecordedNames {
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &String> {
-        (self.notes.iter().chain(self.placements.keys())).chain(self.claims.keys())
+        self.notes
+            .iter()
+            .chain(self.placements.keys())
+            .chain(self.claims.keys())
     }
 
     /// Forgets a name that no broker has any more.
@@ -146,7 +149,9 @@ impl MetadataRecord {
         for (kind, notes, claims) in KEYS {
             let names = self.of(kind);
             data.insert(notes.to_owned(), join(&names.notes, "\n"));
-            let lines = (names.claims.iter())
+            let lines = names
+                .claims
+                .iter()
                 .map(|(name, claim)| format!("{name} {} {}", claim.namespace, claim.queues));
             data.insert(claims.to_owned(), join(lines, "\n"));
         }
@@ -154,7 +159,8 @@ impl MetadataRecord {
         for (topic, groups) in &self.topics.placements {
             by_groups.entry(groups).or_default().push(topic);
         }
-        let lines = (by_groups.into_iter())
+        let lines = by_groups
+            .into_iter()
             .map(|(groups, topics)| format!("{} {}", join(groups, ","), join(topics, " ")));
         data.insert(PLACEMENTS.to_owned(), join(lines, "\n"));
         data

@@ -433,7 +433,8 @@ async fn execute(
     done.refusals.extend(refused);
     apply::prune(context, cluster, &plan.objects, seen).await?;
     let growth = volumes::expand(context, cluster, plan, &seen.observed).await?;
-    (done.waiting).add(WaitReason::VolumeExpansion, growth.waiting);
+    done.waiting
+        .add(WaitReason::VolumeExpansion, growth.waiting);
     done.refusals.extend(growth.refusals);
     volumes::replace_lost(context, cluster, plan, &seen.observed).await?;
     let refused = volumes::label(context, cluster, &seen.observed).await?;

@@ -145,8 +145,9 @@ pub(super) async fn read(
         list::<PersistentVolumeClaim>(context, cluster, &of_cluster),
     )?;
     add_unlabeled_claims(context, cluster, &stateful_sets, &pods, &mut claims).await?;
-    let record =
-        (config_maps.iter()).find(|map| map.name_any() == names::metadata_record(&cluster.name));
+    let record = config_maps
+        .iter()
+        .find(|map| map.name_any() == names::metadata_record(&cluster.name));
     let topic_placements = record.and_then(|map| map.data.as_ref()?.get(PLACEMENTS).cloned());
     config_maps.retain(|map| {
         map.labels()
@@ -219,15 +220,24 @@ fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String
             created <= since && waited >= ONLINE_RESIZE_SECONDS
         });
     // A volume that is large enough keeps its old request.
-    let capacity = (claim.status.as_ref()).and_then(|s| s.capacity.as_ref()?.get("storage"));
+    let capacity = claim
+        .status
+        .as_ref()
+        .and_then(|s| s.capacity.as_ref()?.get("storage"));
     let sizes = requested_size(claim).into_iter();
     let sizes = sizes.chain(capacity.map(|size| size.0.clone()));
     let observed = ObservedClaim {
         metadata: claim.metadata.clone(),
         size: sizes.max_by_key(|size| size_bytes(size))?,
         needs_remount,
-        volume: (claim.spec.as_ref()).and_then(|spec| spec.volume_name.clone()),
-        storage_class_name: (claim.spec.as_ref()).and_then(|spec| spec.storage_class_name.clone()),
+        volume: claim
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.volume_name.clone()),
+        storage_class_name: claim
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.storage_class_name.clone()),
     };
     Some((name.to_owned(), observed))
 }
@@ -275,7 +285,8 @@ impl LiveKubeObjects {
                 .filter(|pod| !is_image_check(pod) && belongs_to(pod, &self.stateful_sets))
                 .map(observed_pod)
                 .collect(),
-            image_checks: (pods.iter())
+            image_checks: pods
+                .iter()
                 .filter(|pod| is_image_check(pod) && is_owned(cluster, &pod.metadata))
                 .map(|pod| (pod.name_any(), image_checks::observe(pod)))
                 .collect(),
@@ -285,11 +296,11 @@ impl LiveKubeObjects {
                 .find(|o| o.name_any() == names::console(&cluster.name))
                 .map(|deployment| observed_console(deployment, pods)),
             broker_ips,
-            claims: (self
+            claims: self
                 .claims
                 .iter()
-                .filter_map(|claim| observed_claim(claim, pods)))
-            .collect(),
+                .filter_map(|claim| observed_claim(claim, pods))
+                .collect(),
             unusable_tls_secret: None,
             config_files: self
                 .config_maps
@@ -419,7 +430,10 @@ fn observed_pod(pod: &Pod) -> ObservedPod {
             .as_ref()
             .and_then(|status| status.host_ip.clone()),
         revision: pod.labels().get("controller-revision-hash").cloned(),
-        image: (pod.spec.as_ref()).and_then(|spec| spec.containers.first()?.image.clone()),
+        image: pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.containers.first()?.image.clone()),
         ready: condition(pod, "Ready").is_some_and(|c| c.status == "True"),
         ready_changed: condition(pod, "Ready")
             .and_then(|c| Some(c.last_transition_time.as_ref()?.0)),

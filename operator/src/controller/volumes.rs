@@ -173,14 +173,19 @@ pub(super) async fn expand(
             let name = claim.name_any();
             let number = name.strip_prefix(&prefix).map(str::parse::<u32>);
             let mut replaced = step.replaced.iter();
-            let is_bound = (claim.spec.as_ref()).is_some_and(|spec| spec.volume_name.is_some());
+            let is_bound = claim
+                .spec
+                .as_ref()
+                .is_some_and(|spec| spec.volume_name.is_some());
             matches!(number, Some(Ok(_)))
                 && is_bound
                 && replaced.all(|pod| name != format!("{CLAIM}-{pod}"))
         };
         let mut all_grown = true;
         for claim in all.items.iter().filter(is_own) {
-            let is_mounted = (observed.pods.iter())
+            let is_mounted = observed
+                .pods
+                .iter()
                 .any(|pod| claim.name_any() == format!("{CLAIM}-{}", pod.name));
             match expand_claim(&claims, claim, step, is_mounted).await? {
                 VolumeExpansionState::Grown => continue,

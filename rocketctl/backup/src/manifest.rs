@@ -184,7 +184,9 @@ impl BackupManifest {
             .filter(|manifest: &Self| {
                 (manifest.segment_size > 0 || manifest.log.is_empty())
                     && manifest.has_possible_sizes()
-                    && (manifest.log).is_sorted_by(|a, b| a.range().end <= b.start_phy_offset)
+                    && manifest
+                        .log
+                        .is_sorted_by(|a, b| a.range().end <= b.start_phy_offset)
                     && manifest.files.keys().all(|path| Self::may_have(path))
             })
             .ok_or(InvalidManifest::Damaged)
@@ -195,7 +197,8 @@ impl BackupManifest {
         let lengths = self.objects().map(|(_, object)| object.length);
         let total = lengths.fold(0, u64::saturating_add);
         let starts = self.log.iter().map(|part| part.start_phy_offset);
-        (starts.chain([total, self.segment_size, self.end_phy_offset]))
+        starts
+            .chain([total, self.segment_size, self.end_phy_offset])
             .all(|bytes| i64::try_from(bytes).is_ok())
     }
 

@@ -73,7 +73,9 @@ impl S3Settings {
             roots.extend(public.filter_map(|root| Certificate::from_der(root).ok()));
         }
         let options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
-        let options = (roots.into_iter()).fold(options, ClientOptions::with_root_certificate);
+        let options = roots
+            .into_iter()
+            .fold(options, ClientOptions::with_root_certificate);
         let retry = RetryConfig {
             retry_timeout: RETRY_TIMEOUT,
             ..RetryConfig::default()

@@ -72,7 +72,9 @@ impl BufferedConnection {
 
     /// Writes what the socket accepts. If something is left, `poll` reports when it accepts more.
     pub(crate) fn flush(&mut self, poll: &OwnedFd) -> Result<()> {
-        let is_blocked = (self.socket).write(&mut self.output, &mut self.output_written)?;
+        let is_blocked = self
+            .socket
+            .write(&mut self.output, &mut self.output_written)?;
         if std::mem::replace(&mut self.wants_write, is_blocked) != is_blocked {
             let mut flags = epoll::EventFlags::IN;
             flags.set(epoll::EventFlags::OUT, is_blocked);

@@ -753,7 +753,9 @@ impl AdminResponseCacheReader {
         let (mut histories, now) = (self.cluster.offset_histories.lock(), Instant::now());
         if histories.swept_at.is_none_or(|at| now - at >= LONG_TTL) {
             histories.swept_at = Some(now);
-            (histories.by_group).retain(|_, (used_at, _)| now - *used_at < EVICT_AFTER);
+            histories
+                .by_group
+                .retain(|_, (used_at, _)| now - *used_at < EVICT_AFTER);
         }
         let entry = histories.by_group.entry(group.to_owned());
         let (used_at, history) = entry.or_insert_with(|| (now, ConsumerGroupHistory::default()));
@@ -777,7 +779,8 @@ impl AdminResponseCacheReader {
         let last = self.cluster.topics.last(NAME_SERVERS, "");
         let fresh = overview_ttl(last.map_or(0, |names| names.len()) / ROWS_PER_REQUEST);
         let names = self.topics_within(fresh).await.value?;
-        let topics: Vec<(&String, &str)> = (names.iter())
+        let topics: Vec<(&String, &str)> = names
+            .iter()
             .filter_map(|name| Some((name, name.strip_prefix(DLQ_GROUP_TOPIC_PREFIX)?)))
             .collect();
         let fresh = overview_ttl(topics.len());
@@ -919,7 +922,8 @@ impl AdminResponseCacheReader {
         });
         let known = join_all(asked).await;
         let is_complete = !known.is_empty() && known.iter().all(|known| known.value.is_some());
-        let groups = (known.iter())
+        let groups = known
+            .iter()
             .filter_map(|known| known.value.as_ref())
             .flat_map(|groups| groups.iter().cloned());
         (groups.collect(), is_complete)

@@ -56,7 +56,9 @@ impl ConsumerGroupStatus {
             .flat_map(|stats| stats.offset_table.iter())
             .partition(|(queue, _)| queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX));
         let is_suspect = fresh.iter().map(|(_, at)| at.lag()).sum::<i64>() >= MIN_LAG
-            || (retries.iter()).any(|(_, at)| now_ms - at.last_timestamp < RECENT_RETRY_MS);
+            || retries
+                .iter()
+                .any(|(_, at)| now_ms - at.last_timestamp < RECENT_RETRY_MS);
         Self {
             name: name.to_owned(),
             lag: stats.map(|_| each().map(consumer_lag).sum()),
@@ -80,7 +82,9 @@ pub(crate) async fn overview(cache: &AdminResponseCacheReader) -> ConsumerOvervi
     let Ok(masters) = cache.masters().await else {
         return ConsumerOverview::default();
     };
-    let asked = (masters.iter()).map(|(_, address)| cache.all_progress(address, masters.len()));
+    let asked = masters
+        .iter()
+        .map(|(_, address)| cache.all_progress(address, masters.len()));
     let (responses, dead_letters) = join(join_all(asked), cache.all_dead_letters()).await;
     let is_complete = responses.iter().all(|known| known.value.is_some());
 
@@ -102,7 +106,9 @@ pub(crate) async fn overview(cache: &AdminResponseCacheReader) -> ConsumerOvervi
         let stats = is_complete.then_some(stats.as_slice());
         let trend = stats.map(|stats| cache.with_history(name, stats, |history| history.trend()));
         let none = Some(DeadLetterSummary::default());
-        let dead = (dead_letters.as_ref()).and_then(|all| all.get(*name).copied().unwrap_or(none));
+        let dead = dead_letters
+            .as_ref()
+            .and_then(|all| all.get(*name).copied().unwrap_or(none));
         ConsumerGroupStatus::new(name, stats, trend.unwrap_or_default(), dead, now_ms)
     };
     let mut groups: Vec<_> = stats_by_group.iter().map(status).collect();

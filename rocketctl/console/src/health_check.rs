@@ -98,7 +98,9 @@ pub(crate) async fn observe_servers(cache: &AdminResponseCacheReader) -> Cluster
     let broker_count = groups.values().map(|group| group.broker_addrs.len()).sum();
     let mut observations = Vec::new();
     for (name, group) in groups {
-        let brokers = (group.broker_addrs.iter())
+        let brokers = group
+            .broker_addrs
+            .iter()
             .map(|(id, address)| observe_broker(cache, *id, address, broker_count));
         let (name, brokers) = (name.clone(), join_all(brokers));
         observations.push(async move {
@@ -108,7 +110,8 @@ pub(crate) async fn observe_servers(cache: &AdminResponseCacheReader) -> Cluster
     }
     ClusterObservation {
         broker_groups: join_all(observations).await,
-        name_servers: (name_servers.iter())
+        name_servers: name_servers
+            .iter()
             .map(|(address, response)| NameServerObservation {
                 name: address.clone(),
                 missing_broker_groups: probe(response, |report| report.missing_groups.clone()),
@@ -129,7 +132,10 @@ async fn observe_broker(
         let port = report.runtime.health.as_ref()?.backup_sidecar_port?;
         Some(format!("{}:{port}", address.rsplit_once(':')?.0))
     });
-    let pod = (response.value.as_ref()).and_then(|report| report.runtime.pod_name());
+    let pod = response
+        .value
+        .as_ref()
+        .and_then(|report| report.runtime.pod_name());
     BrokerObservation {
         name: pod.unwrap_or_else(|| address.to_owned()),
         is_registered_as_master: id == MASTER_ID,

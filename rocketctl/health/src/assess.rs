@@ -41,14 +41,23 @@ pub struct ServerCounts {
 
 /// Judges a cluster. A server whose response is pending causes no finding.
 pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
-    let probes = || (cluster.name_servers.iter()).map(|server| &server.missing_broker_groups);
+    let probes = || {
+        cluster
+            .name_servers
+            .iter()
+            .map(|server| &server.missing_broker_groups)
+    };
     let brokers = || cluster.broker_groups.iter().flat_map(|g| &g.brokers);
     let unresponsive = Vec::from_iter(
-        (cluster.name_servers.iter())
+        cluster
+            .name_servers
+            .iter()
             .filter(|server| server.missing_broker_groups == ProbeResult::Unresponsive),
     );
     let missing_groups = BTreeSet::from_iter(
-        (probes().filter_map(ProbeResult::ok).flatten())
+        probes()
+            .filter_map(ProbeResult::ok)
+            .flatten()
             .filter(|name| !cluster.broker_groups.iter().any(|g| g.name == **name)),
     );
     let is_complete = probes().all(|probe| *probe != ProbeResult::Pending)
@@ -114,12 +123,19 @@ fn master(group: &BrokerGroupObservation) -> Option<&BrokerObservation> {
 fn expected_size(group: &BrokerGroupObservation) -> usize {
     let size = match master(group) {
         Some(master) => report(master).map(|report| report.replicas.expected),
-        None => (group.brokers.iter().filter_map(report))
+        None => group
+            .brokers
+            .iter()
+            .filter_map(report)
             .map(|report| report.replicas.expected)
             .max(),
     };
     let lacks_master = !group.brokers.iter().any(|b| b.is_registered_as_master)
-        && !(group.brokers.iter().filter_map(report)).any(|report| report.elects_master);
+        && !group
+            .brokers
+            .iter()
+            .filter_map(report)
+            .any(|report| report.elects_master);
     (group.brokers.len() + usize::from(lacks_master)).max(size.unwrap_or(0))
 }
 
@@ -171,16 +187,20 @@ fn assess_replicas(group: &str, counts: ReplicaCounts) -> Option<Finding> {
             Reason::TooFewReplicas,
             &[&group, required, in_sync],
         )),
-        (false, _) => (counts.is_under_replicated())
+        (false, _) => counts
+            .is_under_replicated()
             .then(|| Finding::new(Reason::UnderReplicated, &[&group, expected, in_sync])),
     }
 }
 
 fn explain_no_master(group: &BrokerGroupObservation) -> Finding {
     let states = || group.brokers.iter().filter_map(|broker| broker.state.ok());
-    let of_raft = (states().filter(|state| state.is_raft_member))
+    let of_raft = states()
+        .filter(|state| state.is_raft_member)
         .find_map(|state| Some(state.report.as_ref()?.replicas));
-    let running = (group.brokers.iter())
+    let running = group
+        .brokers
+        .iter()
         .filter(|broker| broker.state != ProbeResult::Unresponsive)
         .count();
     let problem = states().find_map(|state| state.report.as_ref()?.election_problem.as_ref());

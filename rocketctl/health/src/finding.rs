@@ -164,7 +164,9 @@ impl Finding {
         let description = reason.description();
         debug_assert_eq!(description.template.matches("{}").count(), values.len());
         let values = Vec::from_iter(values.iter().map(|value| value.to_string()));
-        let filled = (description.template.split("{}"))
+        let filled = description
+            .template
+            .split("{}")
             .zip(values.iter().map(String::as_str).chain([""]))
             .flat_map(|(text, value)| [text, value]);
         Self {

@@ -176,7 +176,8 @@ async fn change_config(
         let broker = name_at(admin, address).await;
         for (key, new) in &changes {
             // Brokers accept a change of a key that they do not have. Some keys have a second name.
-            let old = (present.get(key))
+            let old = present
+                .get(key)
                 .or_else(|| present.get(find_key(key)?.name))
                 .with_context(|| format!("{broker} has no key {key}; nothing was changed"))?;
             let Some(loss) = message_loss(key, old, new) else {
@@ -213,7 +214,9 @@ async fn change_config(
 fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLossToConfirm> {
     let is_on = |value: &str| value.eq_ignore_ascii_case("true");
     let number = |value: &str| value.parse::<i64>().ok();
-    let is_lower = (number(new).zip(number(old))).is_some_and(|(new, old)| new < old);
+    let is_lower = number(new)
+        .zip(number(old))
+        .is_some_and(|(new, old)| new < old);
     let is_readable =
         |perm: &str| number(perm).is_none_or(|p| p.max(0) & i64::from(PERM_READ) != 0);
     let (loss, applies) = match key {

@@ -82,7 +82,8 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
         Some(pod) => (pod.group.as_str(), Some(pod.address.as_str())),
         None => (args.group.as_str(), args.to.as_deref()),
     };
-    let addresses = (registered.remove(group))
+    let addresses = registered
+        .remove(group)
         .map_or_else(Vec::new, |data| data.broker_addrs.into_values().collect());
     let impatient = admin.clone().with_timeout(PROBE_TIMEOUT);
     let modes = join_all(
@@ -119,7 +120,10 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
     let by_group = groups.iter().find(|status| status.broker_name == group);
     let by_pod = || {
         let has_pod = |status: &&BrokerGroupFailoverStatus| {
-            (status.members.values()).any(|member| member.report.addresses.pod == group)
+            status
+                .members
+                .values()
+                .any(|member| member.report.addresses.pod == group)
         };
         let status = groups.iter().find(has_pod).filter(|_| to.is_none())?;
         Some((status, Some(group)))
@@ -154,7 +158,9 @@ impl DLedgerReplica {
     }
 
     fn leader(members: &[Self]) -> Option<&Self> {
-        let leaders = (members.iter()).filter(|m| m.status.state == DLedgerState::Leader);
+        let leaders = members
+            .iter()
+            .filter(|m| m.status.state == DLedgerState::Leader);
         leaders.max_by_key(|m| m.status.term)
     }
 }
@@ -194,9 +200,13 @@ pub(crate) fn no_dledger_leader(group: &str) -> String {
 }
 
 fn member_id(status: &BrokerGroupFailoverStatus, wanted: &str) -> Result<ReplicaId> {
-    let members = (status.members.iter()).map(|(id, m)| (*id, &m.report.addresses));
-    let named =
-        (members.clone()).find(|(_, at)| at.for_clients == wanted || is_pod(&at.pod, wanted));
+    let members = status
+        .members
+        .iter()
+        .map(|(id, m)| (*id, &m.report.addresses));
+    let named = members
+        .clone()
+        .find(|(_, at)| at.for_clients == wanted || is_pod(&at.pod, wanted));
     let by_id = wanted.parse().ok().filter(|id| *id > 0);
     named.map(|(id, _)| id).or(by_id).with_context(|| {
         let known = members.map(|(id, at)| format!("{} ({})", at.member_name(id), at.for_clients));
@@ -216,7 +226,12 @@ pub(crate) async fn elect(
     let mut members = BTreeMap::new();
     for status in groups.into_iter().filter(|s| s.broker_name == group) {
         members.extend(status.state.into_iter().flat_map(|state| state.members));
-        members.extend((status.members.into_iter()).map(|(id, m)| (id, m.report.addresses)));
+        members.extend(
+            status
+                .members
+                .into_iter()
+                .map(|(id, m)| (id, m.report.addresses)),
+        );
     }
     // The controller calls members by their ids.
     let with_names = |text: String| {
@@ -325,7 +340,9 @@ pub(crate) fn member_values(
         ),
         ("failoverProblem", status.problem.clone()),
     ];
-    (values.into_iter()).filter_map(|(key, value)| Some((key.to_owned(), value?)))
+    values
+        .into_iter()
+        .filter_map(|(key, value)| Some((key.to_owned(), value?)))
 }
 
 /// The names in the in-sync set, separated by commas.
@@ -372,7 +389,9 @@ pub(crate) async fn show(admin: &AdminClient, output: OutputFormat) -> Result<()
         if members.is_empty() {
             continue;
         }
-        let followers = (members.iter()).filter(|m| m.status.state == DLedgerState::Follower);
+        let followers = members
+            .iter()
+            .filter(|m| m.status.state == DLedgerState::Follower);
         table.row([
             group,
             or_dash(members.iter().map(|m| m.status.term).max()),

@@ -94,7 +94,9 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
                 for m in &found {
                     let unique = m.properties.get("UNIQ_KEY").unwrap_or(&m.msg_id).clone();
                     let host = m.store_host.to_string();
-                    let group = (route.broker_datas.iter())
+                    let group = route
+                        .broker_datas
+                        .iter()
                         .find(|group| group.broker_addrs.values().any(|at| *at == host));
                     table.row([
                         unique,

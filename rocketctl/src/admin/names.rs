@@ -44,7 +44,9 @@ pub(crate) struct RegisteredBroker {
 pub(crate) async fn find(admin: &AdminClient, wanted: &str) -> Result<RegisteredBroker> {
     let groups = admin.cluster_info().await?.broker_addr_table;
     let replicas = groups.iter().flat_map(|(group, data)| {
-        (data.broker_addrs.iter()).map(move |(id, address)| (group, *id, address))
+        data.broker_addrs
+            .iter()
+            .map(move |(id, address)| (group, *id, address))
     });
     let brokers = join_all(replicas.map(async |(group, id, address)| RegisteredBroker {
         name: name_at(admin, address).await,

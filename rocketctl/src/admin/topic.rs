@@ -244,7 +244,8 @@ impl TopicDescription {
         if let Some(config) = admin.topic_config(address, topic).await? {
             self.ordered |= config.order;
             let attributes = config.attributes.iter();
-            (self.attributes).extend(attributes.map(|(key, value)| format!("{key}={value}")));
+            self.attributes
+                .extend(attributes.map(|(key, value)| format!("{key}={value}")));
         }
         for (queue, offsets) in admin.topic_stats(address, topic).await?.offset_table.iter() {
             self.offsets.push(QueueOffsets {

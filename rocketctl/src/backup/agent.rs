@@ -328,7 +328,9 @@ pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> 
     let shared = Arc::new(SharedBackupAgentState {
         request_signing_key: secret.map(|text| SigningKey::new(&text)),
         store_root: args.store.clone(),
-        drills: (args.drill_every.zip(args.drill_dir.clone()))
+        drills: args
+            .drill_every
+            .zip(args.drill_dir.clone())
             .map(|(every, directory)| RestoreDrillScheduler::new(every, directory)),
         ..SharedBackupAgentState::default()
     });
@@ -428,7 +430,11 @@ impl BackupAgent {
             .last_pruned_at
             .is_none_or(|at| at.elapsed() >= PRUNE_INTERVAL);
         // A drill reads a backup that may not be the newest one any more.
-        let is_read = (self.shared.drills.as_ref()).is_some_and(RestoreDrillScheduler::is_running);
+        let is_read = self
+            .shared
+            .drills
+            .as_ref()
+            .is_some_and(RestoreDrillScheduler::is_running);
         if let Some(keep) = self.retention.filter(|_| is_due && !is_read) {
             self.source
                 .prune(&self.repository.current()?, before(keep), now_ms())

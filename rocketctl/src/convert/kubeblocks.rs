@@ -201,7 +201,10 @@ mod tests {
 
     #[test]
     fn an_old_cluster_without_its_config_maps_keeps_the_addons_keys() {
-        let text = (CLUSTER.split("---").next().unwrap())
+        let text = CLUSTER
+            .split("---")
+            .next()
+            .unwrap()
             .replace("kubeblocks.io/v1", "kubeblocks.io/v1alpha1")
             .replace("shardings", "shardingSpecs")
             .replace("clusterDef", "clusterDefinitionRef")

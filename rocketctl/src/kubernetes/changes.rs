@@ -76,7 +76,11 @@ pub(super) fn operator_defaults(cluster: &RocketCluster, sets: &[StatefulSet]) -
         let pod = sets.first()?.spec.as_ref()?.template.spec.as_ref()?;
         Some(pod.containers.first()?.image.as_ref()?.rsplit_once('/')?.0)
     };
-    if (cluster.spec.image.as_ref()).is_none_or(|image| image.repository.is_none())
+    if cluster
+        .spec
+        .image
+        .as_ref()
+        .is_none_or(|image| image.repository.is_none())
         && let Some(repository) = repository()
     {
         repository.clone_into(&mut defaults.repository);

@@ -232,7 +232,12 @@ fn pod_spec<'a>(pod: &LocalPodWithAddress<'a>) -> Result<&'a PodSpec> {
 
 fn container<'a>(pod: &LocalPodWithAddress<'a>) -> Result<&'a Container> {
     let spec = pod_spec(pod)?;
-    if (spec.init_containers.iter().flatten()).any(|c| !backup::is_ours(c, RESTORE)) {
+    if spec
+        .init_containers
+        .iter()
+        .flatten()
+        .any(|c| !backup::is_ours(c, RESTORE))
+    {
         bail!(
             "{} has an init container, which exists only in Kubernetes",
             pod.name
@@ -380,7 +385,8 @@ fn make_pod(
         }
     }
     let directories = mounts.values().cloned().collect();
-    let config = (objects.config_of(&pod.name))
+    let config = objects
+        .config_of(&pod.name)
         .map(|text| Properties::parse(text.as_bytes()))
         .transpose()
         .with_context(|| format!("the configuration of {}", pod.name))?;
@@ -462,7 +468,8 @@ fn make_pod(
             }
         }
     }
-    let configured_role = (config.as_ref())
+    let configured_role = config
+        .as_ref()
         .filter(|_| pod.program == LocalPodProgramKind::Broker)
         .map(configured_role);
     let containers = backup::LocalHelperContainerPlanner {

@@ -163,7 +163,10 @@ async fn start(pod: &LocalPodSpec) -> Result<(Child, Option<Child>)> {
     }
     let args = [&[pod.program.command().to_owned()], &pod.args[..]].concat();
     let server = spawn(&args, &pod.env, &pod.log)?;
-    let sidecar = (pod.backup_sidecar.as_ref()).map(|backup| run(backup, &sidecar_log(pod)));
+    let sidecar = pod
+        .backup_sidecar
+        .as_ref()
+        .map(|backup| run(backup, &sidecar_log(pod)));
     Ok((server, sidecar.transpose()?))
 }
 

@@ -49,7 +49,8 @@ impl ManifestFiles {
             let cluster = check(&self.label, &self.text, None)?.cluster;
             root.cluster(&cluster.namespace, &cluster.name)
         } else {
-            (self.referenced_cluster(root)).with_context(|| self.label.display().to_string())?
+            self.referenced_cluster(root)
+                .with_context(|| self.label.display().to_string())?
         };
         let path = directory.manifest();
         if has_cluster && !path.exists() {
@@ -68,8 +69,9 @@ impl ManifestFiles {
         );
         let wanted = self.objects.iter().find_map(|object| {
             let reference = &object["spec"]["clusterRef"];
-            let namespace =
-                (reference["namespace"].as_str()).or(object["metadata"]["namespace"].as_str());
+            let namespace = reference["namespace"]
+                .as_str()
+                .or(object["metadata"]["namespace"].as_str());
             let name = reference["name"].as_str()?;
             Some(namespace.map_or(name.to_owned(), |namespace| format!("{namespace}/{name}")))
         });

@@ -150,7 +150,9 @@ async fn selected_groups(call: &MqadminCommandContext) -> Result<Vec<BrokerData>
 async fn sync_state(call: &MqadminCommandContext) -> Result<()> {
     let names = match call.get("brokerName") {
         Some(name) => vec![name.to_owned()],
-        None => (selected_groups(call).await?.into_iter())
+        None => selected_groups(call)
+            .await?
+            .into_iter()
             .map(|data| data.broker_name)
             .collect(),
     };

@@ -304,8 +304,9 @@ fn usage(command: &MqadminCommand) -> String {
 fn subcommand(command: &MqadminCommand) -> clap::Command {
     let arg = |name: &'static str, long: &'static str| Arg::new(name).long(long);
     let taken = |letter| command.options.iter().any(|o| o.short == Some(letter));
-    let mut parser =
-        (clap::Command::new(command.name).about(command.about)).override_usage(usage(command));
+    let mut parser = clap::Command::new(command.name)
+        .about(command.about)
+        .override_usage(usage(command));
     if command.has_json_output {
         let output = arg("output", "output")
             .value_parser(clap::builder::EnumValueParser::<OutputFormat>::new())
@@ -352,7 +353,10 @@ fn normalize_args(args: &[OsString]) -> Vec<OsString> {
         return args;
     };
     args[1] = command.name.into();
-    let has_bn = (command.options.iter()).any(|o| o.long == "brokerName" && o.short.is_none());
+    let has_bn = command
+        .options
+        .iter()
+        .any(|o| o.long == "brokerName" && o.short.is_none());
     for arg in &mut args[2..] {
         // The one short option with two letters.
         if has_bn && arg == "-bn" {

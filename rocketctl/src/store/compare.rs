@@ -104,7 +104,9 @@ impl CommitLogSummary {
                 "this store must not become the master: the log {other} {difference} this one, {self}. Start the group again, wait until it is in sync, and stop its master before its slaves"
             );
         }
-        let older = (others.iter()).find(|other| other.min_phy_offset < self.min_phy_offset);
+        let older = others
+            .iter()
+            .find(|other| other.min_phy_offset < self.min_phy_offset);
         match older.filter(|_| !accepts_loss) {
             Some(other) => bail!(
                 "the log {other} has older messages than this one, {self}, which lacks files. If all of them are consumed and none waits for its time or its transaction, add --accept-loss"

@@ -307,7 +307,9 @@ fn without_a_terminal_hiding_needs_yes_and_deleting_does_not() {
             queues.sort_by(|a, b| a.broker_name.cmp(&b.broker_name));
             let topics =
                 [&c.servers.broker, &c.second].map(|b| b.state.metadata.topics.get("orders"));
-            (queues.iter().zip(topics))
+            queues
+                .iter()
+                .zip(topics)
                 .all(|(data, topic)| data.read_queue_nums == topic.unwrap().config.read_queue_nums)
         }));
     }

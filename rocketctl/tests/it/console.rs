@@ -90,7 +90,9 @@ async fn the_page_of_a_message_shows_its_trace() {
         };
         record.encode()
     });
-    (client.produce("traces", 0, &body.concat(), "KEYS\u{1}ID\u{2}")).await;
+    client
+        .produce("traces", 0, &body.concat(), "KEYS\u{1}ID\u{2}")
+        .await;
     let texts = [
         ">sent</span> 42 ms",
         ">received</span>",

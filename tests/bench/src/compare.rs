@@ -826,15 +826,15 @@ impl ComparedBenchMetric {
                     high,
                     warm,
                 }),
-            delivery: (upstream_warm
+            delivery: upstream_warm
                 .filter(|warm| *warm)
-                .and(self.delivery_rate_and_percentile))
-            .map(|(rate, percentile)| DeliveryTime {
-                rate,
-                percentile,
-                upstream_ms: other,
-                ours_ms: ours,
-            }),
+                .and(self.delivery_rate_and_percentile)
+                .map(|(rate, percentile)| DeliveryTime {
+                    rate,
+                    percentile,
+                    upstream_ms: other,
+                    ours_ms: ours,
+                }),
             what: format!("{label}{mark} {}", self.what),
             original: format!("{} {}", format_number(other), self.unit),
             ours: format!("{} {}", format_number(ours), self.unit),

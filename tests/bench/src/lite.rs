@@ -85,7 +85,9 @@ impl LiteClient {
     async fn create_parent_and_group(&self) -> Result<()> {
         let admin = AdminClient::new(self.client.clone(), "");
         let mut topic = TopicConfig::new(PARENT, 4, 6);
-        (topic.attributes).insert("message.type".into(), lite::MESSAGE_TYPE.into());
+        topic
+            .attributes
+            .insert("message.type".into(), lite::MESSAGE_TYPE.into());
         // Upstream opens its port before it serves.
         let end = Instant::now() + TIMEOUT;
         while let Err(error) = admin.create_topic(&self.broker, &topic).await {
@@ -93,7 +95,9 @@ impl LiteClient {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         let mut group = SubscriptionGroupConfig::new(GROUP);
-        (group.attributes).insert(format!("+{}", lite::BIND_TOPIC), PARENT.into());
+        group
+            .attributes
+            .insert(format!("+{}", lite::BIND_TOPIC), PARENT.into());
         Ok(admin
             .create_subscription_group(&self.broker, &group)
             .await?)

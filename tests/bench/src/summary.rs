@@ -120,8 +120,9 @@ impl SavedBenchResults {
         const HEIGHT: f64 = 230.0;
         let rows = self.0.iter().filter(|result| result.scenario == "pubsub");
         let times: Vec<_> = rows.flat_map(|result| &result.deliveries).collect();
-        let decades =
-            (times.iter()).flat_map(|time| [time.upstream_ms, time.ours_ms].map(f64::log10));
+        let decades = times
+            .iter()
+            .flat_map(|time| [time.upstream_ms, time.ours_ms].map(f64::log10));
         let (low, high) = decades.fold((-1, 0), |(low, high), decade| {
             (
                 low.min(decade.floor() as i32),

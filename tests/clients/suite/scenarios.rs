@@ -79,7 +79,8 @@ pub(crate) fn namespaces(cx: &TestContext) {
     let mut python = programs::python("grpc-python");
     python.args(cluster.endpoints());
     let clients = [("java", java), ("python", python)].map(|(name, mut command)| {
-        (cx.sandbox).spawn(name, command.env("CLIENT_NAMESPACE", "prod"))
+        cx.sandbox
+            .spawn(name, command.env("CLIENT_NAMESPACE", "prod"))
     });
     for client in clients {
         cx.assert_passes(client);

@@ -143,7 +143,9 @@ impl InFlightLoad {
         };
         // A master that refuses sends still takes offsets.
         let (topic, offset) = (&self.topic, (n % 3).cast_signed());
-        let commit = (self.admin).update_consumer_offset(master, CONSUMER_GROUP, topic, 0, offset);
+        let commit = self
+            .admin
+            .update_consumer_offset(master, CONSUMER_GROUP, topic, 0, offset);
         let _ = commit.await;
         let (is_retried, is_half) = (n % 5 == 2, n % 5 == 3);
         let kind = match n % 5 {

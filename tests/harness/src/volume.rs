@@ -78,7 +78,9 @@ impl Disk for SimulatedDisk {
             runtime::thread::sleep(Duration::from_millis(latency));
         }
         if let Entry::Occupied(mut file) = self.unsynced.lock().entry(inode) {
-            (file.get_mut().replaced).retain(|(.., write)| *write >= writes);
+            file.get_mut()
+                .replaced
+                .retain(|(.., write)| *write >= writes);
             if file.get().replaced.is_empty() {
                 file.remove();
             }
@@ -128,7 +130,9 @@ impl Volume {
 
     /// From now on, each file in this subdirectory takes 1 % of the disk.
     pub fn count_log_files(&self, directory: &str) {
-        (self.disk.counted_log).get_or_init(|| self.root.join(directory));
+        self.disk
+            .counted_log
+            .get_or_init(|| self.root.join(directory));
     }
 
     /// Copies the volume as it is now.

@@ -346,10 +346,13 @@ impl ConsumerGroup {
     /// topic (upstream `RebalanceImpl.rebalanceByTopic`).
     pub fn subscribed_at_ms(&self, topic: &str, clock: &dyn Clock) -> Option<i64> {
         let state = self.state.read();
-        let known_for =
-            (clock.monotonic()).saturating_sub(state.subscriptions.get(topic)?.created_at);
+        let known_for = clock
+            .monotonic()
+            .saturating_sub(state.subscriptions.get(topic)?.created_at);
         let known_since = clock.now_ms() - i64::try_from(known_for.as_millis()).ok()?;
-        let versions = (state.members_by_connection_id.values())
+        let versions = state
+            .members_by_connection_id
+            .values()
             .filter(|member| member.sub_version_by_topic.contains_key(topic))
             .flat_map(|member| &member.sub_version_by_topic)
             .filter(|(name, _)| *name == topic || name.starts_with(RETRY_GROUP_TOPIC_PREFIX));
@@ -530,7 +533,9 @@ impl ConsumerGroupState {
             let bytes = ledger::subscription_bytes(data);
             let admitted = match self.subscriptions.get_mut(&data.topic) {
                 None => memory.try_reserve(bytes).map(|reserved| (None, reserved)),
-                Some(known) => (known.memory.try_grow_to(bytes))
+                Some(known) => known
+                    .memory
+                    .try_grow_to(bytes)
                     .then(|| self.subscriptions.remove(&data.topic))
                     .flatten()
                     .map(|known| (Some(known.data), known.memory)),

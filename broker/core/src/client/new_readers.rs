@@ -47,7 +47,9 @@ impl NewReaderTable {
             readers.retain(|_, reader| now < reader.expires_at);
         }
         let key = (group.to_owned(), topic.to_owned());
-        let is_known = (readers.get(&key)).is_some_and(|reader| now < reader.expires_at);
+        let is_known = readers
+            .get(&key)
+            .is_some_and(|reader| now < reader.expires_at);
         if !is_known && readers.len() < MAX_ENTRIES {
             let expires_at = now + LIFETIME;
             readers.insert(key, NewReader { start, expires_at });

@@ -400,7 +400,8 @@ mod tests {
         locks.begin_logging(Duration::ZERO);
         let waits = [0, 20, 40, 71].map(|second| {
             locks.try_lock_batch("G", [&queue], "c", Duration::from_secs(second));
-            (locks.unconfirmed_grants())
+            locks
+                .unconfirmed_grants()
                 .map(|grants| locks.confirm_grants(grants))
                 .is_some()
         });

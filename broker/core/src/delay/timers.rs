@@ -808,9 +808,13 @@ impl TimerMessageService {
         progress.queue_offset = progress.queue_offset.max(work.peer_progress.queue_offset);
         // Read first: a record that arrives meanwhile lies behind it.
         let confirmed = self.store.confirm_offset();
-        let offset = (progress.queue_offset).max(self.store.min_offset(TIMER_TOPIC, 0));
+        let offset = progress
+            .queue_offset
+            .max(self.store.min_offset(TIMER_TOPIC, 0));
         let unread = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
-        let log_end = (unread.first()).map_or(confirmed, |(position, ..)| position.unsigned_abs());
+        let log_end = unread
+            .first()
+            .map_or(confirmed, |(position, ..)| position.unsigned_abs());
         let precision = self.settings.precision_ms;
         progress.roll_back_clock(now.div_euclid(precision) * precision, log_end);
         work.peer_progress = progress;

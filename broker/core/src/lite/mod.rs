@@ -932,7 +932,8 @@ impl LiteSubscriptionTable {
     /// Whether a client of the group has subscribed to the lite topic by its name.
     pub fn has_subscriber(&self, parent: &str, group: &str, name: &str) -> bool {
         let table = self.table.lock();
-        (table.group(parent, group))
+        table
+            .group(parent, group)
             .is_some_and(|group| group.client_ids_by_lite_topic.contains_key(name))
     }
 

@@ -314,7 +314,9 @@ impl PullRequestHoldService {
             return;
         }
         let mut table = self.table.lock();
-        let suspended = (table.indexes.pulls_by_connection_id)
+        let suspended = table
+            .indexes
+            .pulls_by_connection_id
             .remove(&connection)
             .unwrap_or_default();
         let dropped = suspended

@@ -120,7 +120,9 @@ impl FailedSendCounter {
     /// The same for the statuses that have occurred within `window`, without `OTHER`.
     pub fn recent(&self, window: Duration) -> BTreeMap<String, u64> {
         let counts = *self.0.lock();
-        (BROKER_FAILURES.into_iter().zip(counts))
+        BROKER_FAILURES
+            .into_iter()
+            .zip(counts)
             .filter(|(_, count)| count.last_at.is_some_and(|at| at.elapsed() <= window))
             .map(|(code, count)| (response_code::name(code).to_owned(), count.total))
             .collect()

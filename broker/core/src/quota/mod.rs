@@ -408,7 +408,10 @@ impl<'a> RequestQuotaLimiters<'a> {
             return Ok(Duration::ZERO);
         };
         let delay = Duration::from_nanos(delay_ns);
-        (limiter.counters(kind).last_limited_at_ns).store(now_ns, Ordering::Relaxed);
+        limiter
+            .counters(kind)
+            .last_limited_at_ns
+            .store(now_ns, Ordering::Relaxed);
         if delay > max_delay {
             return Err(limiter.refuse(kind));
         }

@@ -104,7 +104,8 @@ impl StateLog {
         if !self.is_writer() {
             return Err(PutError::NotLeader);
         }
-        (self.store).check_writable(AppendPriorityOnFullDisk::Essential, || 0)?;
+        self.store
+            .check_writable(AppendPriorityOnFullDisk::Essential, || 0)?;
         self.prepare_append(inner)
     }
 

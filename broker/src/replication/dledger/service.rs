@@ -534,7 +534,7 @@ impl DLedgerHandle {
             attempts += 1;
             if attempts > REGISTRATION_ATTEMPTS {
                 tracing::warn!("this leader reaches no name server, and hands over");
-                (self.inbox).push(RaftDriverEvent::Transfer(
+                self.inbox.push(RaftDriverEvent::Transfer(
                     Some(successor),
                     mpsc::channel().0,
                 ));

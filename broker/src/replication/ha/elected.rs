@@ -233,7 +233,10 @@ impl ControllerAssignedRoleRunner<'_> {
         let (broker, failover) = (&self.ha_context.broker, self.failover);
         let successor = {
             let member = failover.member();
-            (member.state().zip(member.successor())).map(|(state, id)| state.member_name(id))
+            member
+                .state()
+                .zip(member.successor())
+                .map(|(state, id)| state.member_name(id))
         };
         tracing::info!(epoch, successor, "handing the role of master over");
         Leadership::of(broker).begin_handover(self.broker_id());
@@ -353,14 +356,18 @@ impl ControllerAssignedRoleRunner<'_> {
         let (node, failover) = (self.ha_context, self.failover);
         let broker = &node.broker;
         slave::check_identity(node, address, info)?;
-        (failover.member()).master_answered(info.epochs.highest(), failover.now());
+        failover
+            .member()
+            .master_answered(info.epochs.highest(), failover.now());
         let priority = store::AppendPriorityOnFullDisk::Essential;
         broker.store.check_writable(priority, || 0)?;
         slave::wait_persisted(node).await?;
         broker.store.hold_confirm();
         self.with_store(MessageStore::follow_log).await?;
         let (min, end) = (broker.store.min_phy_offset(), broker.store.written_offset());
-        let common = (failover.member()).common_end(end, &info.epochs, info.written_offset);
+        let common = failover
+            .member()
+            .common_end(end, &info.epochs, info.written_offset);
         let common = common.unwrap_or(end).max(min);
         if common < end {
             failover.keep_truncated(common..end).await;

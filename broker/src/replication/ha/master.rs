@@ -228,8 +228,12 @@ async fn serve(node: &HaContext, stream: TcpStream, peer: SocketAddr) {
 /// Sends the end of the log to the slaves that wait for it, without waking their tasks. These do
 /// whatever does not succeed at once.
 pub(super) fn send_new_data(ha: &HaService) {
-    let connections: SmallVec<[_; 4]> =
-        (ha.slave_connections.lock().iter().filter_map(Weak::upgrade)).collect();
+    let connections: SmallVec<[_; 4]> = ha
+        .slave_connections
+        .lock()
+        .iter()
+        .filter_map(Weak::upgrade)
+        .collect();
     let mut is_done = true;
     for connection in connections {
         is_done &= connection
@@ -265,8 +269,10 @@ async fn run(
             let is_paused = slave.disk_reads_paused_until.is_some();
             (slave.is_waiting_for_data, is_paused, slave.next_phy_offset)
         };
-        let moved =
-            (node.ha.send_notifier).moved_unless(|| node.broker.store.written_offset() > next);
+        let moved = node
+            .ha
+            .send_notifier
+            .moved_unless(|| node.broker.store.written_offset() > next);
         let transferred =
             std::future::poll_fn(|cx| connection.lock().poll_transfer(cx, &mut input));
         tokio::select! {
@@ -307,7 +313,11 @@ async fn fill_from_disk(
     let behind = node.broker.store.written_offset().saturating_sub(next);
     let growth = node.ha.log_growth_bytes_per_second.load(Ordering::Relaxed);
     let rate = catch_up_rate(&config, behind, growth);
-    let paused_until = (node.ha.disk_read_limiter.lock()).take(next - from, rate, Instant::now());
+    let paused_until = node
+        .ha
+        .disk_read_limiter
+        .lock()
+        .take(next - from, rate, Instant::now());
     let mut slave = connection.lock();
     slave.disk_reads_paused_until = paused_until;
     slave.end_output(out, next)?;
@@ -541,7 +551,7 @@ impl HaConnection {
         } = ReplicaHandshake::from_reports(&self.partial_handshake_values)
             .ok_or(HaSlaveDisconnectReason::ControllerModeRequired)?;
         let written = self.ha_context.broker.store.written_offset();
-        let is_slave = (failover.member().state()).is_some_and(|state| {
+        let is_slave = failover.member().state().is_some_and(|state| {
             state.members.contains_key(&replica_id) && state.master != replica_id
         });
         if !is_slave {
@@ -660,7 +670,10 @@ impl HaConnection {
                 self.send_buffer.extend_from_slice(&encode_confirm(confirm));
             }
             // Half of the interval, so that a tick that comes a little early sends one, too.
-            if (self.pinged_at).is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL / 2) {
+            if self
+                .pinged_at
+                .is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL / 2)
+            {
                 self.pinged_at = Some(Instant::now());
                 let time_ms = failover.now().as_millis() as u64;
                 self.send_buffer.extend_from_slice(&encode_ping(time_ms));

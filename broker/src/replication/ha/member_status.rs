@@ -25,7 +25,8 @@ pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatu
         let of_link = ha_client
             .disconnect_reason
             .map(|why| format!("not following the master: {why}"));
-        (controller_error.or_else(|| member.problem().map(str::to_owned)))
+        controller_error
+            .or_else(|| member.problem().map(str::to_owned))
             .or(of_link.filter(|_| report.activity != ReplicaActivityInEpoch::Leading))
             .unwrap_or_else(|| "the group is changing its master".to_owned())
     });

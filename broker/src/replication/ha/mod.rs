@@ -196,7 +196,10 @@ pub fn ready(broker: &BrokerState) -> Result<(), ReplicaNotReadyReason> {
 /// Whether a slave is in the in-sync set or, with fixed roles, close enough to its master.
 pub(crate) fn is_in_sync(broker: &BrokerState, replica: &replicas::SlaveReplica) -> bool {
     if let (Some(election), Some(id)) = (broker.controller_mode_state.get(), replica.replica_id) {
-        return (election.replica().state()).is_some_and(|state| state.in_sync.contains(&id));
+        return election
+            .replica()
+            .state()
+            .is_some_and(|state| state.in_sync.contains(&id));
     }
     let acked = replica.acked_offset.load(Ordering::Relaxed);
     broker.store.written_offset().saturating_sub(acked)

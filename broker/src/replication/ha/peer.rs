@@ -296,7 +296,7 @@ pub(crate) fn exchange_ha_info(
             let announced = request
                 .ext(MASTER_ADDRESS)
                 .filter(|address| !address.is_empty());
-            (broker.ha_client).update(|ha_client| {
+            broker.ha_client.update(|ha_client| {
                 ha_client.announced_master_address = announced.map(str::to_owned)
             });
             Leadership::of(broker).update_master(|known| {

@@ -122,7 +122,9 @@ impl<'a> ShutdownSlaveCatchUpProgress<'a> {
 fn may_follow(broker: &BrokerState, address: &str, id: i64) -> bool {
     broker.controller_mode_state.get().is_none_or(|election| {
         let member = election.replica();
-        let known = (member.state()).and_then(|state| state.members.get(&id.unsigned_abs()));
+        let known = member
+            .state()
+            .and_then(|state| state.members.get(&id.unsigned_abs()));
         known.is_some_and(|addresses| addresses.for_clients == address)
     })
 }

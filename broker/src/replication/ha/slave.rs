@@ -155,7 +155,9 @@ async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), Replic
         MasterSoftwareKind::RocketCluster(info) => Some(info),
         MasterSoftwareKind::Apache | MasterSoftwareKind::Unknown => None,
     };
-    let address = (target.ha_address.as_ref())
+    let address = target
+        .ha_address
+        .as_ref()
         .or(info.map(|info| &info.ha_address))
         .ok_or(ReplicationError::HaAddressUnknown)?;
     let native = info.is_some();
@@ -186,7 +188,9 @@ async fn find_main_address(
     let announced = ha_client.status().announced_master_address;
     match target.address.as_ref().or(announced.as_ref()) {
         Some(reported) => Ok(peer::main_address(&node.client, &node.broker, reported).await),
-        None => (target.ha_address.as_deref())
+        None => target
+            .ha_address
+            .as_deref()
             .and_then(default_main_address)
             .ok_or(ReplicationError::MainAddressUnknown),
     }
@@ -231,7 +235,9 @@ async fn prepare_stream(
         }
         Err(error) => return Err(error.into()),
     };
-    (broker.ha_client).update(|ha_client| ha_client.is_master_log_unrelated = Some(false));
+    broker
+        .ha_client
+        .update(|ha_client| ha_client.is_master_log_unrelated = Some(false));
     Ok(prepared)
 }
 

@@ -15,8 +15,9 @@ pub fn light_queues(bytes: &[u8]) {
         return;
     };
     let mut entries = Vec::new();
-    while let Some((content, after)) =
-        (rest.split_first()).and_then(|(&length, rest)| rest.split_at_checked(length.into()))
+    while let Some((content, after)) = rest
+        .split_first()
+        .and_then(|(&length, rest)| rest.split_at_checked(length.into()))
     {
         let length = (content.len() as u16 + 8).to_be_bytes();
         entries.push(with_crc(&[&length, content, &length].concat()));

@@ -48,7 +48,9 @@ impl MessageStore {
                     .requested_confirm_offset
                     .load(Ordering::Acquire)
                     .min(written)
-                    > (self.confirm_offset.load(Ordering::Acquire))
+                    > self
+                        .confirm_offset
+                        .load(Ordering::Acquire)
                         .max(self.last_dispatch_limit_phy_offset.load(Ordering::Acquire)))
     }
 
@@ -251,7 +253,8 @@ impl MessageStore {
             let (queue, offset) = (&arrival.queue, arrival.queue_offset);
             let unit = recovery::unit(arrival);
             if queue.is_light_queue && (arrival.in_consume_queue || offset == REMOVED) {
-                (self.queues).push_light(queue, offset, unit, arrival.store_timestamp);
+                self.queues
+                    .push_light(queue, offset, unit, arrival.store_timestamp);
             } else if arrival.in_consume_queue {
                 self.queues.push(queue, offset, unit)?;
             } else {

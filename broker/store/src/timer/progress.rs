@@ -42,7 +42,7 @@ pub struct TimerClockRollbackHistory {
 impl TimerClockRollbackHistory {
     /// Whether a record with this time and position was delivered before one of them.
     pub fn is_delivered(&self, due_ms: i64, phy_offset: u64) -> bool {
-        (self.latest.iter()).any(|former| {
+        self.latest.iter().any(|former| {
             phy_offset < former.log_end && (due_ms, phy_offset) < former.delivered_until
         })
     }

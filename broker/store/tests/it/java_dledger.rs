@@ -145,7 +145,9 @@ impl Disk for UnmeasurableDisk {
 #[test]
 fn a_conversion_does_not_begin_on_a_disk_whose_free_space_is_unknown() {
     let member = JavaMember::of("4.9.7-dledger");
-    let converted = (member.open()).convert(&member.to, &UnmeasurableDisk, &mut |_, _| {});
+    let converted = member
+        .open()
+        .convert(&member.to, &UnmeasurableDisk, &mut |_, _| {});
     assert!(matches!(converted, Err(StoreError::Io { .. })));
 }
 

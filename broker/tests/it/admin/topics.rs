@@ -414,10 +414,10 @@ async fn asking_for_a_group_creates_it_where_a_heartbeat_would() {
     for creates in [true, false] {
         let rig =
             TestBroker::start_with(|config| config.auto_create_subscription_group = creates).await;
-        let asked = (rig
+        let asked = rig
             .admin
-            .call(code::GET_SUBSCRIPTIONGROUP_CONFIG, &[("group", "G")]))
-        .await;
+            .call(code::GET_SUBSCRIPTIONGROUP_CONFIG, &[("group", "G")])
+            .await;
         assert_eq!(asked.is_success(), creates);
         assert_eq!(
             rig.broker.state.metadata.groups.find("G").is_some(),

@@ -352,9 +352,9 @@ async fn messages_with_other_tags_are_no_lag_but_a_scale_in_waits_for_them() {
         RecordingClient::of(&rig.broker),
         async |tag: &str, count| {
             for _ in 0..count {
-                (rig.admin
-                    .produce("T", 0, "x", &format!("TAGS\u{1}{tag}\u{2}")))
-                .await;
+                rig.admin
+                    .produce("T", 0, "x", &format!("TAGS\u{1}{tag}\u{2}"))
+                    .await;
             }
         },
     );

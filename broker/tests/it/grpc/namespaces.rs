@@ -263,7 +263,7 @@ async fn both_protocols_meet_in_a_namespace() {
             ..ForwardMessageToDeadLetterQueueRequest::default()
         };
         let moved: ForwardMessageToDeadLetterQueueResponse =
-            (consumer.call("ForwardMessageToDeadLetterQueue", dead)).await;
+            consumer.call("ForwardMessageToDeadLetterQueue", dead).await;
         assert_eq!(moved.status.unwrap().code, code::OK);
         let dead_letters = remoting.ok(pull("%DLQ%G")).await;
         assert_eq!(contents(&dead_letters), [format!("%DLQ%G {namespace}")]);

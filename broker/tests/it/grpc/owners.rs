@@ -62,7 +62,10 @@ impl BrokerGroups {
         let broker = start_broker(config).await;
         let admin = self.admin();
         eventually("the registration", async || {
-            (admin.masters(None).await).is_ok_and(|masters| masters.contains_key(name))
+            admin
+                .masters(None)
+                .await
+                .is_ok_and(|masters| masters.contains_key(name))
         })
         .await;
         let client = GrpcTestClient::connect(port, "client").await;
@@ -216,8 +219,9 @@ async fn the_owner_stores_each_message_for_the_client_that_has_sent_it() {
     };
     let (mut lengths, client) = (groups.lengths(), &groups.brokers["a"].1);
     let messages = keys().map(message).collect();
-    let sent: SendMessageResponse =
-        (client.call("SendMessage", SendMessageRequest { messages })).await;
+    let sent: SendMessageResponse = client
+        .call("SendMessage", SendMessageRequest { messages })
+        .await;
     assert_eq!(sent.entries.len(), KEYS);
     for ((key, entry), place) in keys().zip(sent.entries).zip(&expected) {
         let length = lengths.get_mut(&place.unwrap()).unwrap();
@@ -316,7 +320,9 @@ async fn keys_follow_the_settings_of_the_groups() {
     groups.assert_placed("a", &spread(&[("a", 4)])).await;
     groups.assert_placed("b", &spread(&[("b", 4)])).await;
     for name in ["a", "b"] {
-        (groups.update_topic(name, 4, "+order.placement=cluster")).await;
+        groups
+            .update_topic(name, 4, "+order.placement=cluster")
+            .await;
     }
     groups
         .assert_placed("a", &spread(&[("a", 4), ("b", 4)]))

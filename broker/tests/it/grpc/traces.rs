@@ -71,7 +71,8 @@ async fn tools_find_each_step_of_a_message_by_its_id_and_by_its_keys() {
         found.iter().flat_map(|one| one.trace_records(id)).collect()
     };
     let records = find("01a", "01a").await;
-    let steps: Vec<_> = (records.iter())
+    let steps: Vec<_> = records
+        .iter()
         .map(|one| (one.trace_type, &*one.group, one.success, one.retry_times))
         .collect();
     let expected = [

@@ -116,7 +116,9 @@ async fn a_new_leader_delivers_only_the_new_messages_of_expired_lite_topics() {
         let state = &members[leader(&members).await].broker.state;
         let end = state.store.max_offset(QUEUES[1], 0);
         let _ = state.state_log.flush();
-        let _ = (state.state_log).remove_lite_queues(&[(QUEUES[1].to_owned(), end)]);
+        let _ = state
+            .state_log
+            .remove_lite_queues(&[(QUEUES[1].to_owned(), end)]);
         is_empty(QUEUES[1])
     })
     .await;

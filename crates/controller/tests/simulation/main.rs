@@ -62,8 +62,12 @@ fn history(seed: u64) {
             6 => world.isolate(victim),
             7 => drop(world.cut.insert((at.min(other), at.max(other)))),
             8 => drop(world.cut.insert((victim, CONTROLLER))),
-            9 => (world.processes[victim].iter_mut()).for_each(|p| p.is_frozen = true),
-            10 => (world.processes[victim].iter_mut()).for_each(|p| p.may_lead = false),
+            9 => world.processes[victim]
+                .iter_mut()
+                .for_each(|p| p.is_frozen = true),
+            10 => world.processes[victim]
+                .iter_mut()
+                .for_each(|p| p.may_lead = false),
             11 => world.stop_controller(),
             12 => {
                 world.stop_controller();

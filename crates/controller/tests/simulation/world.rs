@@ -165,7 +165,11 @@ impl World {
     }
 
     pub(crate) fn problem(&self) -> Option<String> {
-        let status = (self.controller.as_ref().unwrap()).status(&self.table, self.now);
+        let status = self
+            .controller
+            .as_ref()
+            .unwrap()
+            .status(&self.table, self.now);
         status[0].problem.clone()
     }
 
@@ -173,7 +177,9 @@ impl World {
     pub(crate) fn master(&self) -> Option<usize> {
         let epoch = self.table.get(GROUP)?.epoch;
         let serves = |p: &Process| p.is_serving && p.assignment == AssignedReplicaRole::Lead(epoch);
-        (self.processes.iter()).position(|process| process.as_ref().is_some_and(serves))
+        self.processes
+            .iter()
+            .position(|process| process.as_ref().is_some_and(serves))
     }
 
     pub(crate) fn note(&mut self, text: String) {
@@ -260,7 +266,8 @@ impl World {
 
     pub(crate) fn isolate(&mut self, at: usize) {
         let others = (0..self.mode.members).chain([CONTROLLER]);
-        (self.cut).extend(others.map(|other| (at.min(other), at.max(other))));
+        self.cut
+            .extend(others.map(|other| (at.min(other), at.max(other))));
     }
 
     /// The name servers lose their majority. A change on its way may or may not survive.
@@ -272,7 +279,8 @@ impl World {
     }
 
     pub(crate) fn start_controller(&mut self) {
-        (self.controller).get_or_insert_with(|| Controller::new(self.now));
+        self.controller
+            .get_or_insert_with(|| Controller::new(self.now));
     }
 
     pub(crate) fn lose_controller_volumes(&mut self) {
@@ -343,7 +351,8 @@ impl World {
                 && reported.all(|member| position < member.report.max_phy_offset)
         };
         let members = 0..self.mode.members;
-        (self.promised).retain(|at, message| members.clone().any(|k| has(k, *at, *message)));
+        self.promised
+            .retain(|at, message| members.clone().any(|k| has(k, *at, *message)));
     }
 
     pub(crate) fn run(&mut self, time: Duration) {
@@ -380,7 +389,9 @@ impl World {
         let is_late = |heartbeat: &mut Heartbeat| now - heartbeat.sent_at > RESPONSE_TIMEOUT;
         process.heartbeat.take_if(is_late);
         let mut heartbeat = process.heartbeat.take().unwrap_or_else(|| Heartbeat {
-            report: (process.member).report(log, self.mode.members, process.may_lead, now),
+            report: process
+                .member
+                .report(log, self.mode.members, process.may_lead, now),
             sent_at: now,
             response: None,
         });
@@ -393,7 +404,9 @@ impl World {
             .take_if(|_| reaches && !self.is_delayed())
         {
             Some(response) => {
-                (process.member).accept(&heartbeat.report, response, heartbeat.sent_at, now);
+                process
+                    .member
+                    .accept(&heartbeat.report, response, heartbeat.sent_at, now);
             }
             None => process.heartbeat = Some(heartbeat),
         }
@@ -417,7 +430,11 @@ impl World {
             }
             self.commit(change);
         }
-        Some((self.controller.as_ref()?).response(&self.table, GROUP, id, self.now))
+        Some(
+            self.controller
+                .as_ref()?
+                .response(&self.table, GROUP, id, self.now),
+        )
     }
 
     fn act(&mut self, at: usize, process: &mut Process) {
@@ -512,7 +529,8 @@ impl World {
                 .promised
                 .last_key_value()
                 .map_or(0, |(last, _)| last + 1);
-            (self.promised).extend((shown..confirm).map(|at| (at, log[at as usize])));
+            self.promised
+                .extend((shown..confirm).map(|at| (at, log[at as usize])));
             for position in (0..confirm).rev().take(3) {
                 let message = log[position as usize];
                 assert_eq!(
@@ -543,7 +561,8 @@ impl World {
         {
             // A planned change also keeps what an asynchronous master has acknowledged.
             let acknowledged = 0..process.acknowledged_end;
-            (self.promised).extend(acknowledged.map(|at| (at, log[at as usize])));
+            self.promised
+                .extend(acknowledged.map(|at| (at, log[at as usize])));
         }
     }
 
@@ -566,7 +585,9 @@ impl World {
             }
             volume.log.extend(messages);
             let may_confirm = process.member.master_heard(epoch, now);
-            (stream.up).push_back((volume.end(), may_confirm.then_some(sent_at)));
+            stream
+                .up
+                .push_back((volume.end(), may_confirm.then_some(sent_at)));
             process
                 .member
                 .master_confirmed(epoch, confirm, volume.end());

@@ -139,7 +139,9 @@ impl RequestQualifier<'_> {
     }
 
     fn fields(&mut self, fields: &mut ExtFields) -> Result<(), NamespaceError> {
-        let group = (CONSUMER_GROUP_KEYS.iter()).find_map(|key| fields.get(*key).cloned());
+        let group = CONSUMER_GROUP_KEYS
+            .iter()
+            .find_map(|key| fields.get(*key).cloned());
         for (key, value) in fields {
             let key = full_key(self.request, key);
             if key == "properties" {
@@ -197,7 +199,8 @@ impl RequestQualifier<'_> {
                 }
             }
             (Value::Object(members), _) => {
-                let own_group = (members.iter())
+                let own_group = members
+                    .iter()
                     .find(|(key, _)| CONSUMER_GROUP_KEYS.contains(&full_key(request, key)))
                     .and_then(|(_, name)| name.as_str().map(str::to_owned));
                 for (key, member) in members {

@@ -14,7 +14,10 @@ fn prod() -> Namespace {
 }
 
 fn fields(pairs: &[(&str, &str)]) -> ExtFields {
-    (pairs.iter().map(|&(key, value)| (key.into(), value.into()))).collect()
+    pairs
+        .iter()
+        .map(|&(key, value)| (key.into(), value.into()))
+        .collect()
 }
 
 fn record(topic: &str, properties: &str) -> Vec<u8> {

@@ -233,7 +233,8 @@ impl SimulatedTask {
             is_aborted: Cell::new(false),
         });
         #[expect(clippy::expect_used, reason = "as for any other allocation")]
-        let stack = (FREE_STACKS.with_borrow_mut(Vec::pop))
+        let stack = FREE_STACKS
+            .with_borrow_mut(Vec::pop)
             .unwrap_or_else(|| DefaultStack::new(STACK_BYTES).expect("no memory for a stack"));
         let task = Rc::clone(&context);
         let coroutine = Coroutine::with_stack(stack, move |yielder, ()| {

@@ -61,7 +61,10 @@ impl FromStr for DurationSpec {
             (digits.len() <= MAX_DIGITS && amount.to_string() == digits)
                 .then_some(Self { amount, unit })
         };
-        (UNITS.into_iter().find_map(with_unit)).ok_or_else(|| ParseDurationError(text.to_owned()))
+        UNITS
+            .into_iter()
+            .find_map(with_unit)
+            .ok_or_else(|| ParseDurationError(text.to_owned()))
     }
 }
 

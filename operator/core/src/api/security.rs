@@ -80,7 +80,9 @@ pub struct BrokersPasswordRenewalSpec {
 impl SecuritySpec {
     /// The generation of the brokers' password.
     pub(crate) fn brokers_password(&self) -> i32 {
-        let renewal = (self.brokers_password_renewal).filter(|_| self.authentication.is_some());
+        let renewal = self
+            .brokers_password_renewal
+            .filter(|_| self.authentication.is_some());
         renewal.map_or(first(), |renewal| renewal.generation)
     }
 }

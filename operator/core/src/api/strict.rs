@@ -67,12 +67,16 @@ impl<'de> Deserializer<'de> for Field<'de> {
         let result = match self.value {
             Value::Object(fields) => {
                 // The API server drops a `null` only where the definition has its field.
-                let fields = (fields.iter().filter(|(_, value)| !value.is_null()))
+                let fields = fields
+                    .iter()
+                    .filter(|(_, value)| !value.is_null())
                     .map(|(name, value)| (&**name, self.child(value, format!("{path}.{name}"))));
                 MapDeserializer::new(fields).deserialize_any(visitor)
             }
             Value::Array(items) => {
-                let items = (items.iter().enumerate())
+                let items = items
+                    .iter()
+                    .enumerate()
                     .map(|(at, value)| self.child(value, format!("{path}[{at}]")));
                 SeqDeserializer::new(items).deserialize_any(visitor)
             }

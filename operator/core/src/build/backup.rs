@@ -48,7 +48,10 @@ pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
         args.push(format!("--drill-every={}", drill.every));
         args.push(format!("--drill-dir={DRILL_DIR}"));
     }
-    let secret = (spec.secret_ref.as_ref()).map(|secret| (&*secret.name, BACKUP_SECRET_VOLUME));
+    let secret = spec
+        .secret_ref
+        .as_ref()
+        .map(|secret| (&*secret.name, BACKUP_SECRET_VOLUME));
     let mut container = container(cluster, BACKUP, args, secret);
     container.ports = Some(vec![ContainerPort {
         name: Some(PORT_NAME.to_owned()),
@@ -92,7 +95,10 @@ pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container
     }
     args.extend(spec.at.iter().map(|at| format!("--at={at}")));
     args.extend(spec.backup.iter().map(|name| format!("--name={name}")));
-    let secret = (spec.secret_ref.as_ref()).map(|secret| (&*secret.name, RESTORE_SECRET_VOLUME));
+    let secret = spec
+        .secret_ref
+        .as_ref()
+        .map(|secret| (&*secret.name, RESTORE_SECRET_VOLUME));
     let mut container = container(cluster, RESTORE, args, secret);
     let mounts = container.volume_mounts.get_or_insert_default();
     mounts.push(mount(RESTORE, RESTORED_DIR, Some(true)));
@@ -108,7 +114,11 @@ pub(super) fn restore_config_map(cluster: &ValidatedClusterSpec) -> Option<Confi
     let numbers = Vec::from_iter(cluster.broker.groups.keys().map(i32::to_string));
     let groups = (GROUPS_KEY.to_owned(), numbers.join(","));
     let members = cluster.broker.restores_when_empty().then(|| {
-        let sizes = (cluster.broker.groups.keys()).map(|g| cluster.broker.replicas(*g).to_string());
+        let sizes = cluster
+            .broker
+            .groups
+            .keys()
+            .map(|g| cluster.broker.replicas(*g).to_string());
         (MEMBERS_KEY.to_owned(), Vec::from_iter(sizes).join(","))
     });
     let data = [groups].into_iter().chain(members);

@@ -55,8 +55,13 @@ pub(crate) fn build(
     let Some(limit) = cluster.broker.disruption_budget.limit() else {
         return budgets;
     };
-    let owners =
-        Vec::from_iter((cluster.broker.groups.keys()).map(|g| (*g, budget_of(cluster, *g))));
+    let owners = Vec::from_iter(
+        cluster
+            .broker
+            .groups
+            .keys()
+            .map(|g| (*g, budget_of(cluster, *g))),
+    );
     for (first, _) in owners.iter().filter(|(group, owner)| group == owner) {
         let members = owners.iter().filter(|(_, owner)| owner == first);
         let groups = Vec::from_iter(members.map(|(group, _)| *group));

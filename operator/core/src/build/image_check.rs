@@ -37,13 +37,14 @@ pub(crate) fn start_check_pod(
 ) -> Pod {
     let like = template.spec.clone().unwrap_or_default();
     let is_referred = |env: &&EnvVar| {
-        (env.value_from.as_ref())
+        env.value_from
+            .as_ref()
             .is_some_and(|from| from.secret_key_ref.is_some() || from.config_map_key_ref.is_some())
     };
     // A claim may admit only one pod.
     let is_shared = |volume: &Volume| {
         volume.persistent_volume_claim.is_none()
-            && (wanted.pod.volumes.iter()).any(|own| own.name == volume.name)
+            && wanted.pod.volumes.iter().any(|own| own.name == volume.name)
     };
     let mut volumes = Vec::from_iter(like.volumes.into_iter().flatten().filter(is_shared));
     // A pod waits for the Secret of a volume, but not for one to pull images.
@@ -139,10 +140,13 @@ fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) 
         containers: containers.collect(),
         restart_policy: Some("Never".to_owned()),
         termination_grace_period_seconds: Some(1),
-        affinity: (like.affinity.and_then(|all| all.node_affinity)).map(|nodes| Affinity {
-            node_affinity: Some(nodes),
-            ..Affinity::default()
-        }),
+        affinity: like
+            .affinity
+            .and_then(|all| all.node_affinity)
+            .map(|nodes| Affinity {
+                node_affinity: Some(nodes),
+                ..Affinity::default()
+            }),
         node_selector: like.node_selector,
         tolerations: like.tolerations,
         image_pull_secrets: like.image_pull_secrets,

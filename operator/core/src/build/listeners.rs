@@ -88,7 +88,9 @@ pub(super) fn environment(
             ClusterComponent::Broker => number(container_ports(position).grpc),
             ClusterComponent::NameServer | ClusterComponent::Console => 0,
         },
-        requires_tls: (listener.tls).map(|tls| tls.mode == SecurityEnforcementMode::Enforcing),
+        requires_tls: listener
+            .tls
+            .map(|tls| tls.mode == SecurityEnforcementMode::Enforcing),
     };
     let all = ExternalListeners((0..).zip(&cluster.listeners).map(entry).collect());
     (!all.0.is_empty() && component != ClusterComponent::Console).then(|| EnvVar {
@@ -101,7 +103,11 @@ pub(super) fn environment(
 /// The listeners that a pod was made with.
 pub fn listeners_of(pod: &PodSpec) -> Vec<ExternalListener> {
     let name = environment_name(KEY);
-    let mut variables = (pod.containers.iter().take(1)).flat_map(|own| own.env.iter().flatten());
+    let mut variables = pod
+        .containers
+        .iter()
+        .take(1)
+        .flat_map(|own| own.env.iter().flatten());
     let value = variables.find(|env| env.name == name);
     let all = value.and_then(|env| ExternalListeners::parse(env.value.as_deref()?));
     all.unwrap_or_default().0

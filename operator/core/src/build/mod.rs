@@ -217,11 +217,15 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
         .config_maps
         .extend(backup::restore_config_map(cluster));
     for listener in &cluster.listeners {
-        (objects.services).extend(listeners::services(cluster, listener));
+        objects
+            .services
+            .extend(listeners::services(cluster, listener));
     }
     console::add(cluster, &mut objects);
     for (set, files) in objects.stateful_sets.iter().zip(&objects.config_maps) {
-        (objects.records).insert(set.name_any(), record(cluster, set, files));
+        objects
+            .records
+            .insert(set.name_any(), record(cluster, set, files));
     }
     objects
 }
@@ -232,7 +236,10 @@ fn record(
     set: &StatefulSet,
     files: &ConfigMap,
 ) -> StatefulSetRecord {
-    let group = (set.labels().get(LABEL_GROUP)).and_then(|group| group.parse().ok());
+    let group = set
+        .labels()
+        .get(LABEL_GROUP)
+        .and_then(|group| group.parse().ok());
     let spec_hash = group.map_or(&cluster.asked.name_server, |_| &cluster.asked.broker);
     let stages = [failover::stage, migration::stage].map(|stage| stage(cluster, group));
     let pool = group.map(|group| BrokerPool::clone(&cluster.broker.pool(group)));
@@ -240,8 +247,15 @@ fn record(
         operator_version: cluster.operator_version.clone(),
         spec_hash: spec_hash.clone(),
         stages: stages.into_iter().flatten().collect(),
-        pool_settings: (pool.as_ref().map(|pool| pool.pod_settings.clone())).unwrap_or_default(),
-        template: (set.spec.as_ref().map(|spec| spec.template.clone())).unwrap_or_default(),
+        pool_settings: pool
+            .as_ref()
+            .map(|pool| pool.pod_settings.clone())
+            .unwrap_or_default(),
+        template: set
+            .spec
+            .as_ref()
+            .map(|spec| spec.template.clone())
+            .unwrap_or_default(),
         tools_image: cluster.broker.tools_image.clone(),
         config_hashes: config_hashes(files.data.as_ref()),
     };
@@ -260,7 +274,9 @@ fn record(
             dynamic_keys: dynamic_keys(cluster, group),
             close_reason: broker.closed.get(&group).copied(),
             failover_stage: cluster.failover.stage(group),
-            migration_stage: (broker.migration.as_ref())
+            migration_stage: broker
+                .migration
+                .as_ref()
                 .map(|migration| migration.stages.get(&group).cloned().unwrap_or_default()),
             ..StatefulSetRecord::default()
         },
@@ -291,7 +307,10 @@ pub(crate) fn replication_port(mode: ClusterMode) -> (&'static str, i32) {
 
 /// The port of the controller with its name, if the name servers host one.
 fn controller_port(cluster: &ValidatedClusterSpec) -> Option<(&'static str, i32)> {
-    (cluster.failover.controllers).map(|_| ("controller", CONTROLLER_PORT))
+    cluster
+        .failover
+        .controllers
+        .map(|_| ("controller", CONTROLLER_PORT))
 }
 
 /// Labels with the cluster and the purpose of an object.

@@ -80,7 +80,11 @@ pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
 
 pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet {
     let (spec, pool) = (&cluster.broker, cluster.broker.pool(group));
-    let resources = (pool.pod_settings.resources.as_ref()).or(spec.resources.as_ref());
+    let resources = pool
+        .pod_settings
+        .resources
+        .as_ref()
+        .or(spec.resources.as_ref());
     let ports = [
         ("remoting", BROKER_PORT),
         ("fast", BROKER_VIP_PORT),

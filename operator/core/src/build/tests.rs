@@ -942,9 +942,18 @@ fn a_console_has_a_client_certificate_if_it_may_change_the_cluster() {
 fn pod_specs(spec: Value) -> Vec<PodSpec> {
     let cluster = cluster(spec);
     let objects = build(&cluster);
-    let checks = (objects.stateful_sets.iter()).map(|set| image_check_pod(&cluster, set).spec);
-    let servers = (objects.stateful_sets.iter()).map(|set| set.spec.clone()?.template.spec);
-    let console = (objects.deployments.iter()).map(|one| one.spec.clone()?.template.spec);
+    let checks = objects
+        .stateful_sets
+        .iter()
+        .map(|set| image_check_pod(&cluster, set).spec);
+    let servers = objects
+        .stateful_sets
+        .iter()
+        .map(|set| set.spec.clone()?.template.spec);
+    let console = objects
+        .deployments
+        .iter()
+        .map(|one| one.spec.clone()?.template.spec);
     servers.chain(console).chain(checks).flatten().collect()
 }
 

@@ -53,14 +53,22 @@ pub fn recorded_controllers(cluster: &str, observed: &ObservedCluster) -> Option
     };
     let recorded = match observed.records.get(&set) {
         Some(record) => record.controllers,
-        None => (observed.claims.values()).find_map(|claim| claim.kept_record()?.controllers),
+        None => observed
+            .claims
+            .values()
+            .find_map(|claim| claim.kept_record()?.controllers),
     };
-    (recorded.or_else(in_file)).filter(|count| (1..=crate::api::MAX_NAME_SERVERS).contains(count))
+    recorded
+        .or_else(in_file)
+        .filter(|count| (1..=crate::api::MAX_NAME_SERVERS).contains(count))
 }
 
 pub(super) fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverStage {
     let is_on = |ordinal| file_value(observed, set, ordinal, ENABLE_CONTROLLER_MODE).is_some();
-    let recorded = (observed.records.get(set).map(|r| r.failover_stage))
+    let recorded = observed
+        .records
+        .get(set)
+        .map(|r| r.failover_stage)
         .or_else(|| Some(observed.claim_record(set)?.failover_stage));
     match recorded.filter(|stage| *stage != FailoverStage::Off) {
         Some(stage) => stage,
@@ -121,7 +129,7 @@ pub(super) fn advance(
     }
     let staged = cluster.failover.staged.clone();
     let is_leaving = |(_, stage): &(&i32, &FailoverStage)| **stage == FailoverStage::Leaving;
-    let next = (staged.iter().find(is_leaving)).or(staged.first_key_value());
+    let next = staged.iter().find(is_leaving).or(staged.first_key_value());
     let mut step = None;
     let (what, outcome) = match next {
         None => (
@@ -137,7 +145,9 @@ pub(super) fn advance(
             };
             debug_assert!(
                 next != Ok(FailoverStage::Off)
-                    || (seen.brokers.iter())
+                    || seen
+                        .brokers
+                        .iter()
                         .filter(|broker| (broker.ordinal > 0) == (stage == FailoverStage::Leaving))
                         .filter_map(|broker| observed.pod(&broker.pod)?.failover_status())
                         .all(|member| member.state.is_none()),
@@ -186,7 +196,8 @@ fn check_caught_up(
     let may_stop = SafetyGate::new(cluster, observed).check(GatedStep::StopPods(&set));
     may_stop.map_err(|blocker| blocker.why)?;
     check_quiet(cluster, observed)?;
-    (desired_pods(cluster).iter())
+    desired_pods(cluster)
+        .iter()
         .filter(|pod| pod.component == ClusterComponent::Broker && pod.group == group.group)
         .try_for_each(|pod| check_healthy(observed, pod, Some(group)))
         .map_err(|unhealthy| unhealthy.why)
@@ -230,10 +241,16 @@ fn turn_off(
     };
     // The election may be waiting for a broker that does not come back.
     let has_no_election = observed.controller().is_some_and(|(_, rows)| {
-        (rows.iter()).all(|row| row.broker_name != group.name || row.state.is_none())
+        rows.iter()
+            .all(|row| row.broker_name != group.name || row.state.is_none())
     });
     let witnesses = if has_no_election { 1 } else { usize::MAX };
-    if (group.brokers.iter().take(witnesses)).all(|broker| is_untouched(&broker.pod)) {
+    if group
+        .brokers
+        .iter()
+        .take(witnesses)
+        .all(|broker| is_untouched(&broker.pod))
+    {
         return Ok(FailoverStage::Off);
     }
     check_caught_up(cluster, observed, group)?;
@@ -263,7 +280,10 @@ fn finish_leaving(
     if !leads {
         return Ok(FailoverStage::On(DataDurability::Required));
     }
-    match (slaves.iter()).find(|slave| runs_failover(&slave.pod) != Some(false)) {
+    match slaves
+        .iter()
+        .find(|slave| runs_failover(&slave.pod) != Some(false))
+    {
         Some(slave) => Err(format!("{} does not run as a slave", slave.pod)),
         None => Ok(FailoverStage::Off),
     }

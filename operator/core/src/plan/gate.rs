@@ -188,7 +188,10 @@ impl<'a> SafetyGate<'a> {
 
     fn groups(&self) -> &[ObservedBrokerGroup] {
         self.groups.get_or_init(|| {
-            (self.cluster.broker.groups.keys())
+            self.cluster
+                .broker
+                .groups
+                .keys()
                 .map(|group| ObservedBrokerGroup::observe(self.cluster, self.observed, *group))
                 .collect()
         })
@@ -200,7 +203,8 @@ impl<'a> SafetyGate<'a> {
     }
 
     fn inventories(&self) -> &MasterMetadataInventories {
-        (self.inventories).get_or_init(|| masters(self.cluster, self.observed))
+        self.inventories
+            .get_or_init(|| masters(self.cluster, self.observed))
     }
 
     fn name(&self, group: i32) -> String {
@@ -242,7 +246,9 @@ impl<'a> SafetyGate<'a> {
         let Some((_, own)) = self.inventories().get(&group) else {
             return StepRisk::KeyOrder.waits(self.no_answer(group));
         };
-        let fixed: Vec<String> = (own.topics.iter())
+        let fixed: Vec<String> = own
+            .topics
+            .iter()
             .filter(|(_, topic)| topic.logical_queues.is_some_and(|queues| queues > 0))
             .map(|(name, _)| name.clone())
             .collect();
@@ -255,13 +261,18 @@ impl<'a> SafetyGate<'a> {
                 "delete these topics, or add the group to the spec again",
             );
         }
-        let lost = (self.observed.topic_placements.iter())
+        let lost = self
+            .observed
+            .topic_placements
+            .iter()
             .filter(|(name, groups)| {
                 groups.contains(&self.name(group)) && !own.topics.contains_key(*name)
             })
             .map(|(name, _)| name.clone())
             .filter(|name| !self.cluster.broker.rebalance_topics.contains(name));
-        let pinned: Vec<String> = (own.topics.iter())
+        let pinned: Vec<String> = own
+            .topics
+            .iter()
             .filter(|(_, topic)| topic.write_queues > 0)
             .filter(|(name, _)| has_pinned_keys(self.cluster, self.inventories(), name))
             .map(|(name, _)| name.clone())

@@ -141,7 +141,8 @@ impl ObservedBrokerGroup {
 
     /// The pod of the first of these ordinals that is not known to have caught up.
     pub(super) fn first_behind(&self, ordinals: &[i32]) -> Option<&str> {
-        (self.brokers.iter())
+        self.brokers
+            .iter()
             .find(|b| ordinals.contains(&b.ordinal) && b.in_sync != Some(true))
             .map(|b| b.pod.as_str())
     }
@@ -219,10 +220,12 @@ impl ObservedBrokerGroup {
         pods: &[(i32, Option<&ObservedPod>)],
     ) {
         let members = || pods.iter().filter_map(|(_, pod)| (*pod)?.failover_status());
-        let row = (observed.controller())
+        let row = observed
+            .controller()
             .and_then(|(_, rows)| rows.iter().find(|g| g.broker_name == self.name));
         // The controller is asked first, so a member may know a newer state.
-        let state = (members().filter_map(|member| member.state.as_ref()))
+        let state = members()
+            .filter_map(|member| member.state.as_ref())
             .chain(row.and_then(|row| row.state.as_ref()))
             .max_by_key(|state| (state.epoch, state.version));
         let is_current = |member: &ReplicaFailoverStatus| {
@@ -274,7 +277,8 @@ impl ObservedBrokerGroup {
             pods: ids,
             has_controller: master.is_some_and(|master| master.has_controller),
             refuses_sends: master.is_some_and(|master| master.refuses_sends),
-            problem: (row.and_then(|row| row.problem.clone()))
+            problem: row
+                .and_then(|row| row.problem.clone())
                 .or_else(|| members().find_map(|member| member.problem.clone())),
         });
     }

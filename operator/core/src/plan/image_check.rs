@@ -74,7 +74,10 @@ pub(super) fn decide(
     let name_servers = names::name_server(&cluster.name);
     let is_current = |(name, record): (&String, &StatefulSetRecord)| {
         let applied = &record.applied;
-        (applied.image().into_iter().chain([&*applied.tools_image]))
+        applied
+            .image()
+            .into_iter()
+            .chain([&*applied.tools_image])
             .all(|own| wanted.contains(&own))
             && (!needs_tools || *name == name_servers || applied.has_tools())
     };
@@ -96,17 +99,24 @@ pub(super) fn decide(
             continue;
         };
         // Without pods, the rest of the change needs no restart now, and has no steps.
-        let has_pods = (observed.pods.iter()).any(|pod| names::is_pod_of(&pod.name, &name));
+        let has_pods = observed
+            .pods
+            .iter()
+            .any(|pod| names::is_pod_of(&pod.name, &name));
         let old = match own.filter(|_| has_pods) {
             Some(own) => own.applied.clone(),
             None => new.clone().with_images_of(&version),
         };
         let images = [
             new.image().zip(old.image()),
-            (new.has_tools()).then_some((&*new.tools_image, &*old.tools_image)),
+            new.has_tools()
+                .then_some((&*new.tools_image, &*old.tools_image)),
         ];
         if new.has_tools() && !old.has_tools()
-            || (images.into_iter().flatten()).any(|(new, old)| new != old && !is_good(new))
+            || images
+                .into_iter()
+                .flatten()
+                .any(|(new, old)| new != old && !is_good(new))
         {
             let pod = image_check_pod(cluster, &set);
             if !pods.contains(&pod) {
@@ -151,7 +161,10 @@ impl ImageCheckPlan {
                 set.spec.get_or_insert_default().template = held.template.clone();
                 record.applied = held.clone();
                 // The change may be reverted, and then the update has to wait as before.
-                let unchanged = (observed.records.get(&name)).filter(|own| own.applied == *held);
+                let unchanged = observed
+                    .records
+                    .get(&name)
+                    .filter(|own| own.applied == *held);
                 record.pending_update = unchanged.and_then(|own| own.pending_update.clone());
             }
         }

@@ -28,7 +28,11 @@ fn lending_groups(
         pods.filter_map(|pod| pod.server.as_ref())
             .all(|server| server.uses_pod_ip)
     };
-    (cluster.broker.groups.keys().copied())
+    cluster
+        .broker
+        .groups
+        .keys()
+        .copied()
         .filter(|group| cluster.elects_master(*group) && !cluster.hibernated)
         .map(|group| ObservedBrokerGroup::observe(cluster, observed, group))
         .filter(uses_pod_ips)
@@ -136,8 +140,9 @@ pub fn election_watches(plan: &ReconcilePlan, observed: &ObservedCluster) -> Vec
         let pods = group.brokers.iter().filter_map(|b| observed.pod(&b.pod));
         let (lent, others): (Vec<_>, Vec<_>) =
             pods.partition(|pod| is_silent(pod) || group.master.as_ref() == Some(&pod.name));
-        let candidates =
-            (others.into_iter()).filter_map(|pod| candidate(&plan.cluster, &group, pod));
+        let candidates = others
+            .into_iter()
+            .filter_map(|pod| candidate(&plan.cluster, &group, pod));
         let watch = ElectionWatch {
             candidates: candidates.collect(),
             services: lent.into_iter().map(|pod| pod.name.clone()).collect(),

@@ -105,7 +105,10 @@ impl MigrationPlan {
 /// The stage of a group that exists. Its file is applied before its record.
 fn recorded_stage(cluster: &str, observed: &ObservedCluster, group: i32) -> Option<MigrationStage> {
     let set = names::broker_group(cluster, group);
-    let recorded = (observed.records.get(&set)).and_then(|r| r.migration_stage.clone());
+    let recorded = observed
+        .records
+        .get(&set)
+        .and_then(|r| r.migration_stage.clone());
     match file_value(observed, &set, 0, ROLE) {
         Some(SLAVE) => Some(recorded.unwrap_or_default()),
         Some(_) => Some(MigrationStage::TakenOver),
@@ -119,7 +122,10 @@ pub fn recall(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<RejectedSpecChange> {
-    let mut stages = (cluster.broker.group_numbers().into_iter())
+    let mut stages = cluster
+        .broker
+        .group_numbers()
+        .into_iter()
         .filter_map(|group| Some((group, recorded_stage(&cluster.name, observed, group)?)));
     if let Some(migration) = &mut cluster.broker.migration {
         migration.stages = stages.collect();
@@ -202,8 +208,12 @@ pub(super) fn promotion(
     outdated: &[OutdatedPod],
 ) -> Option<PodRestart> {
     cluster.broker.migration.as_ref()?;
-    let mut taken_over =
-        (cluster.broker.groups.keys().copied()).filter(|g| !cluster.broker.follows_source(*g));
+    let mut taken_over = cluster
+        .broker
+        .groups
+        .keys()
+        .copied()
+        .filter(|g| !cluster.broker.follows_source(*g));
     taken_over.find_map(|group| {
         let pod = observed.pod(&names::broker_pod(&cluster.name, group, 0))?;
         let is_slave = matches!(
@@ -490,7 +500,7 @@ impl ObservedCluster {
 
     pub(super) fn runs_master(&self, pod: &str) -> bool {
         let pod = self.pod(pod).filter(|pod| pod.ready && !pod.terminating);
-        (pod.and_then(|pod| pod.server.as_ref()))
+        pod.and_then(|pod| pod.server.as_ref())
             .is_some_and(|server| matches!(server.replication, ReplicationStatus::Master { .. }))
     }
 

@@ -69,7 +69,9 @@ impl ObservedCluster {
     /// The pods that a change has to reach. One that is ignored and does not end, as on a lost node,
     /// is left out: its successor gets the settings of its time.
     pub(super) fn staying_pods(&self) -> impl Iterator<Item = &ObservedPod> + Clone {
-        (self.pods.iter()).filter(|pod| !(pod.ignored && pod.terminating))
+        self.pods
+            .iter()
+            .filter(|pod| !(pod.ignored && pod.terminating))
     }
 
     /// The pod of a name server that reaches the controller's leader, with the leader's report.
@@ -120,7 +122,8 @@ impl ObservedCluster {
         if self.records.contains_key(stateful_set) {
             return None;
         }
-        (self.claims_of(stateful_set)).find_map(|(_, claim)| claim.kept_record())
+        self.claims_of(stateful_set)
+            .find_map(|(_, claim)| claim.kept_record())
     }
 
     /// The recorded number of pods of a StatefulSet, whatever it was scaled to since.
@@ -131,7 +134,10 @@ impl ObservedCluster {
     /// The same, or what its pods and claims need if the record is lost.
     pub(super) fn running_size(&self, stateful_set: &str) -> Option<i32> {
         self.replicas_of(stateful_set).or_else(|| {
-            let pods = (self.pods.iter()).filter(|pod| names::is_pod_of(&pod.name, stateful_set));
+            let pods = self
+                .pods
+                .iter()
+                .filter(|pod| names::is_pod_of(&pod.name, stateful_set));
             let of_pods = pods.filter_map(|pod| Some(names::ordinal_of(&pod.name)? + 1));
             let of_claims = self.claim_record(stateful_set).map(|own| own.replicas);
             of_pods.chain(of_claims).max()
@@ -153,7 +159,8 @@ impl ObservedCluster {
         &'a self,
         stateful_set: &str,
     ) -> impl Iterator<Item = (&'a String, &'a ObservedClaim)> + use<'a> {
-        (self.all_claims_of(stateful_set)).filter(|(_, claim)| !claim.is_terminating())
+        self.all_claims_of(stateful_set)
+            .filter(|(_, claim)| !claim.is_terminating())
     }
 
     /// The same with those that are being deleted.
@@ -171,13 +178,15 @@ impl ObservedCluster {
         &'a self,
         stateful_set: &str,
     ) -> impl Iterator<Item = (&'a String, &'a ObservedClaim)> + use<'a> {
-        (self.all_claims_of(stateful_set))
+        self.all_claims_of(stateful_set)
             .filter(|(pod, claim)| !claim.is_terminating() || self.claim_holder(pod).is_some())
     }
 
     /// Whether this pod has a claim that has never had a volume.
     pub(super) fn has_unbound_claim(&self, pod: &str) -> bool {
-        (self.claims.get(pod)).is_some_and(|claim| claim.volume.is_none())
+        self.claims
+            .get(pod)
+            .is_some_and(|claim| claim.volume.is_none())
     }
 
     /// The pod with the name of its PersistentVolume, if its claim is being deleted and waits only

@@ -40,7 +40,10 @@ impl ObservedClaim {
     /// The class in the template from which it was made, which is empty for the default class;
     /// `None` if somebody else has made it.
     fn asked_class(&self) -> Option<&String> {
-        (self.metadata.annotations.as_ref()?).get(ANNOTATION_STORAGE_CLASS)
+        self.metadata
+            .annotations
+            .as_ref()?
+            .get(ANNOTATION_STORAGE_CLASS)
     }
 
     /// Whether it was made for another class. A claim that somebody else has made is left alone.
@@ -80,9 +83,12 @@ pub(super) fn recall(
             cluster.broker.storage_of(group).size,
         );
         // A copy on a smaller volume would delete unread messages, and still count as in sync.
-        let least =
-            (volumes.largest_replaced_size()).filter(|least| size_bytes(least) > size_bytes(&size));
-        let foreign = (volumes.foreign_claim(class.as_deref())).filter(|_| !has_begun);
+        let least = volumes
+            .largest_replaced_size()
+            .filter(|least| size_bytes(least) > size_bytes(&size));
+        let foreign = volumes
+            .foreign_claim(class.as_deref())
+            .filter(|_| !has_begun);
         let refusal = if let Some(least) = least {
             Arc::make_mut(&mut pool).size = Some(least.clone());
             Some(RejectedSpecChange {
@@ -235,7 +241,9 @@ impl<'a> GroupVolumes<'a> {
 
     fn largest_replaced_size(&self) -> Option<&'a String> {
         let claims = self.replaced.iter().filter_map(|pod| self.bound.get(pod));
-        (claims.map(|claim| &claim.size)).max_by_key(|size| size_bytes(size))
+        claims
+            .map(|claim| &claim.size)
+            .max_by_key(|size| size_bytes(size))
     }
 
     /// The pod of a claim that the operator has not made, unless it is known to have this class.
@@ -278,7 +286,12 @@ fn is_configured_to_elect(
 
 /// Whether the group runs, and none of its brokers has yet to restart for failover.
 fn elects_now(cluster: &ValidatedClusterSpec, observed: &ObservedCluster, group: i32) -> bool {
-    let pods = || (observed.pods.iter()).filter(|pod| names::group_of(&pod.name) == Some(group));
+    let pods = || {
+        observed
+            .pods
+            .iter()
+            .filter(|pod| names::group_of(&pod.name) == Some(group))
+    };
     let is_dledger = cluster.mode == ClusterMode::DLedger;
     let elects = |pod: &ObservedPod| is_dledger || pod.runs_failover() == Some(true);
     !cluster.hibernated
@@ -302,7 +315,9 @@ pub(super) fn replacement(
     restarts: &[PodRestart],
 ) -> Option<DisruptivePlanStep> {
     restarts.iter().find_map(|restart| {
-        let pod = (observed.pod(&restart.pod)).filter(|pod| replaces_volume(cluster, pod))?;
+        let pod = observed
+            .pod(&restart.pod)
+            .filter(|pod| replaces_volume(cluster, pod))?;
         let wanted = desired_pods(cluster)
             .into_iter()
             .find(|w| w.pod == pod.name)?;

@@ -55,7 +55,9 @@ pub(super) fn decide(
             let resizes = resizes.map(str::to_owned);
             resizes.or_else(|| rolling_restart_blocker(roll, &wanted.pod))
         };
-        let why = (gate.check(GatedStep::DeleteVolume(wanted, pod)).err())
+        let why = gate
+            .check(GatedStep::DeleteVolume(wanted, pod))
+            .err()
             .map(|blocker| blocker.why)
             .or_else(|| other_change().filter(|_| !pod.is_stranded()));
         if let Some(why) = why {
@@ -90,7 +92,11 @@ pub(crate) fn stranded_remedy(
     observed: &ObservedCluster,
 ) -> Option<String> {
     let mut stranded = desired_pods(cluster);
-    stranded.retain(|wanted| (observed.pod(&wanted.pod)).is_some_and(ObservedPod::is_stranded));
+    stranded.retain(|wanted| {
+        observed
+            .pod(&wanted.pod)
+            .is_some_and(ObservedPod::is_stranded)
+    });
     if stranded.is_empty() {
         return None;
     }

@@ -143,7 +143,10 @@ impl BrokerGroupResizer<'_> {
     fn failover_members(&self, staged: &mut BrokerGroupResizePlan) -> i32 {
         let (cluster, seen, live) = (self.cluster, &self.seen, self.live);
         let wanted = cluster.broker.replicas_per_group;
-        let master = (seen.brokers.iter()).find(|b| seen.master.as_ref() == Some(&b.pod));
+        let master = seen
+            .brokers
+            .iter()
+            .find(|b| seen.master.as_ref() == Some(&b.pod));
         let is_surplus = master.is_some_and(|master| master.ordinal >= wanted);
         if let (Some(master), None) = (master, &staged.step)
             && (is_surplus || cluster.broker.fenced.contains(&master.pod))

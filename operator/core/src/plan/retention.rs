@@ -86,13 +86,19 @@ impl ObservedClaim {
         };
         let may_adopt = self.owners().any(is_live) || !self.follows_owner(cluster);
         // Kubernetes changes no owners of a claim that has another controller.
-        let second_owner = (set.owner_references().first())
+        let second_owner = set
+            .owner_references()
+            .first()
             .filter(|_| deletes_claims(set) && !is_scaled_in && may_adopt)
             .map(|owner| OwnerReference {
                 controller: None,
                 ..owner.clone()
             });
-        (self.owners().filter(stays).cloned().chain(second_owner)).collect()
+        self.owners()
+            .filter(stays)
+            .cloned()
+            .chain(second_owner)
+            .collect()
     }
 
     /// Its record, unless it is about to go with a former cluster.
@@ -111,8 +117,10 @@ fn is_cluster(owner: &OwnerReference, cluster: &ValidatedClusterSpec) -> bool {
 }
 
 fn deletes_claims(set: &StatefulSet) -> bool {
-    let policy =
-        (set.spec.as_ref()).and_then(|s| s.persistent_volume_claim_retention_policy.as_ref());
+    let policy = set
+        .spec
+        .as_ref()
+        .and_then(|s| s.persistent_volume_claim_retention_policy.as_ref());
     policy.is_some_and(|policy| policy.when_deleted.as_deref() == Some("Delete"))
 }
 
@@ -153,13 +161,18 @@ pub(super) fn has_released_claim(
     group: i32,
 ) -> bool {
     let name = names::broker_group(&cluster.name, group);
-    (observed.claims_of(&name)).any(|(_, claim)| claim.is_released())
+    observed
+        .claims_of(&name)
+        .any(|(_, claim)| claim.is_released())
 }
 
 /// Whether a StatefulSet gets fewer replicas than it had, or than it has pods.
 fn shrinks(observed: &ObservedCluster, set: &StatefulSet) -> bool {
     let (name, replicas) = (set.name_any(), set.spec.as_ref().and_then(|s| s.replicas));
-    let mut pods = (observed.pods.iter()).filter(|pod| names::is_pod_of(&pod.name, &name));
+    let mut pods = observed
+        .pods
+        .iter()
+        .filter(|pod| names::is_pod_of(&pod.name, &name));
     observed.running_size(&name) > replicas
         || pods.any(|pod| names::ordinal_of(&pod.name) >= replicas)
 }
@@ -202,12 +215,17 @@ pub(super) fn apply(
     };
     for set in &mut objects.stateful_sets {
         let name = set.name_any();
-        let group = (set.labels().get(LABEL_GROUP)).and_then(|group| group.parse().ok());
+        let group = set
+            .labels()
+            .get(LABEL_GROUP)
+            .and_then(|group| group.parse().ok());
         let storage = group.map_or(&cluster.name_server.storage, |_| &cluster.broker.storage);
         let is_removed = group.is_some() && group == released;
         let removes_pods = !cluster.hibernated && shrinks(observed, set);
         let spec = set.spec.get_or_insert_default();
-        let policy = (spec.persistent_volume_claim_retention_policy).get_or_insert_default();
+        let policy = spec
+            .persistent_volume_claim_retention_policy
+            .get_or_insert_default();
         if is_removed {
             policy.when_deleted = Some(retention(storage.when_scaled));
         }
@@ -267,7 +285,10 @@ pub(super) fn apply(
 fn has_run(observed: &ObservedCluster, stateful_set: &str, group: i32) -> bool {
     let mut claims = observed.claims_of(stateful_set);
     claims.any(|(_, claim)| ClaimRecord::exists(&claim.metadata))
-        || (observed.pods.iter()).any(|pod| pod.ready && names::group_of(&pod.name) == Some(group))
+        || observed
+            .pods
+            .iter()
+            .any(|pod| pod.ready && names::group_of(&pod.name) == Some(group))
 }
 
 fn awaits_first_start(
@@ -291,8 +312,12 @@ pub(super) fn has_never_started(
     let name = names::broker_group(&cluster.name, group);
     cluster.broker.restore.is_none()
         && awaits_first_start(cluster, observed, &name)
-        && (observed.all_claims_of(&name)).all(|(_, claim)| claim.volume.is_none())
-        && !(observed.pods.iter())
+        && observed
+            .all_claims_of(&name)
+            .all(|(_, claim)| claim.volume.is_none())
+        && !observed
+            .pods
+            .iter()
             .any(|pod| names::is_pod_of(&pod.name, &name) && pod.is_scheduled())
 }
 
@@ -326,7 +351,8 @@ fn member_claims<'a>(
     stateful_set: &str,
 ) -> impl Iterator<Item = (&'a String, &'a ObservedClaim)> + use<'a> {
     let size = observed.running_size(stateful_set);
-    (observed.remaining_claims_of(stateful_set))
+    observed
+        .remaining_claims_of(stateful_set)
         .filter(move |(pod, _)| names::ordinal_of(pod) < size)
 }
 
@@ -350,7 +376,7 @@ pub(super) fn resumes_all_groups(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> bool {
-    (cluster.broker.desired_groups.iter()).all(|group| {
+    cluster.broker.desired_groups.iter().all(|group| {
         observed
             .claim_record(&names::broker_group(&cluster.name, *group))
             .is_some()
@@ -369,7 +395,10 @@ pub(super) fn assert_drained(plan: &ReconcilePlan, observed: &ObservedCluster) {
                 || recorded_close_reason(cluster, observed, group)
                     == Some(BrokerGroupCloseReason::New)
                 || remaining_backlog(cluster, observed, group).is_some_and(|b| b.messages() == 0)
-                || (broker.scale_in.lost_broker_groups).contains(&broker.name(group)),
+                || broker
+                    .scale_in
+                    .lost_broker_groups
+                    .contains(&broker.name(group)),
             "{name} is removed or released before its drain"
         );
     }

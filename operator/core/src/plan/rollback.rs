@@ -135,7 +135,8 @@ impl RevertibleSettings {
             shutdown_drain_ms: is_broker.then_some(broker.shutdown_drain_ms),
             resources: resources.clone(),
             pod: pod.clone(),
-            irreversible: (irreversible.into_iter())
+            irreversible: irreversible
+                .into_iter()
                 .map(|(name, fields)| (name.to_owned(), fingerprint(&fields)))
                 .collect(),
             config,
@@ -177,8 +178,10 @@ impl RevertibleSettings {
 
     /// The first group that has other settings of its pool in `new`: these, and the new ones.
     fn changed_group<'a>(&'a self, new: &'a Self) -> Option<(i32, [&'a PoolPodSettings; 2])> {
-        let mut groups =
-            (new.pools.iter()).flat_map(|pool| pool.groups.iter().map(move |g| (*g, pool)));
+        let mut groups = new
+            .pools
+            .iter()
+            .flat_map(|pool| pool.groups.iter().map(move |g| (*g, pool)));
         groups.find_map(|(group, pool)| {
             let old = self.pool_settings(group, &pool.name)?;
             (*old != pool.settings).then_some((group, [old, &pool.settings]))
@@ -222,7 +225,7 @@ impl RevertibleSettings {
         }
         // The former nodes may not reach volumes of the new class.
         let has_moved = |old: &RevertiblePool| {
-            (new.pools.iter()).any(|new| {
+            new.pools.iter().any(|new| {
                 old.storage_class_name != new.storage_class_name
                     && !old.groups.is_disjoint(&new.groups)
             })
@@ -290,7 +293,10 @@ impl RolloutGuard {
         {
             // The images of another operator are an update, which may have to wait.
             let may_update = observed.takes_update
-                || (own.last_good.as_ref()).is_some_and(|good| good.is_same_as(wanted));
+                || own
+                    .last_good
+                    .as_ref()
+                    .is_some_and(|good| good.is_same_as(wanted));
             let ends =
                 |old: &mut Rollback| old.scope != scope || old.images != images && may_update;
             let has_ended = own.rollback.take_if(ends).is_some();
@@ -349,8 +355,11 @@ impl RolloutGuard {
 
     /// The versions to which name servers and brokers can return.
     pub(super) fn last_good_versions(&self) -> [Option<AppliedVersion>; 2] {
-        (self.record.components.each_ref())
-            .map(|own| (own.last_good_version.clone()).filter(|_| !own.has_run_other_image))
+        self.record.components.each_ref().map(|own| {
+            own.last_good_version
+                .clone()
+                .filter(|_| !own.has_run_other_image)
+        })
     }
 
     /// Whether all pods of a component were healthy with this image.
@@ -393,7 +402,10 @@ impl RolloutGuard {
                 // While an update waits, the pods keep an older default image.
                 let current = RevertibleSettings {
                     image: applied.image().unwrap_or(&wanted.image).to_owned(),
-                    tools_image: (wanted.tools_image.as_ref()).map(|_| applied.tools_image.clone()),
+                    tools_image: wanted
+                        .tools_image
+                        .as_ref()
+                        .map(|_| applied.tools_image.clone()),
                     ..wanted.clone()
                 };
                 // Brokers do not try their part of a change that has failed in the name servers.
@@ -453,7 +465,11 @@ impl RolloutGuard {
 fn kept_rollout(observed: &ObservedCluster) -> RolloutRecord {
     let mut record = RolloutRecord::default();
     let kept = observed.kept_claim_record().into_iter();
-    for (own, kept) in (record.components.iter_mut()).zip(kept.flat_map(|kept| kept.versions)) {
+    for (own, kept) in record
+        .components
+        .iter_mut()
+        .zip(kept.flat_map(|kept| kept.versions))
+    {
         own.last_good_version = kept.last_good;
     }
     record
@@ -649,7 +665,9 @@ impl<'a> ComponentState<'a> {
     /// pod that was not ready before proves nothing about them, if there are others.
     fn is_settled(&self) -> bool {
         let counts = |wanted: &DesiredPod| {
-            (self.observed.pod(&wanted.pod)).is_none_or(|pod| pod.ready || !pod.ignored)
+            self.observed
+                .pod(&wanted.pod)
+                .is_none_or(|pod| pod.ready || !pod.ignored)
         };
         let is_current = || {
             let mut pods = self.pods();

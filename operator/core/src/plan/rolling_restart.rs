@@ -129,12 +129,17 @@ fn restart_order(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> (Vec<DesiredPod>, Vec<ObservedBrokerGroup>) {
-    let groups: Vec<ObservedBrokerGroup> = (cluster.broker.groups.keys())
+    let groups: Vec<ObservedBrokerGroup> = cluster
+        .broker
+        .groups
+        .keys()
         .map(|group| ObservedBrokerGroup::observe(cluster, observed, *group))
         .collect();
     // Failover is turned off before a group shrinks, and only while all its brokers are healthy.
     let needs_new_address = |wanted: &DesiredPod| {
-        (observed.pod(&wanted.pod)).is_some_and(|pod| stale_address(observed, pod).is_some())
+        observed
+            .pod(&wanted.pod)
+            .is_some_and(|pod| stale_address(observed, pod).is_some())
     };
     let mut pods: Vec<DesiredPod> = desired_pods(cluster)
         .into_iter()
@@ -240,12 +245,13 @@ fn restart_state(
 /// run, then one whose sidecar fails, then one that is not ready.
 fn next_repair<'a>(pods: &'a [ClassifiedPod<'_>]) -> Option<&'a PodRestart> {
     let first = |is_kind: fn(&ObservedPod) -> bool| {
-        (pods.iter()).find(|own| own.repair().is_some() && own.pod.is_some_and(is_kind))
+        pods.iter()
+            .find(|own| own.repair().is_some() && own.pod.is_some_and(is_kind))
     };
     if let Some(broken) = first(|pod| pod.trouble.is_some() && pod.server.is_none()) {
         return broken.repair();
     }
-    let name_servers_are_healthy = (pods.iter()).all(|p| p.is_broker() || p.unhealthy.is_none());
+    let name_servers_are_healthy = pods.iter().all(|p| p.is_broker() || p.unhealthy.is_none());
     // If a pod is unhealthy with the new settings, more restarts of its kind would spread that.
     let may_restart = |own: &&ClassifiedPod<'_>| {
         let mut same_kind = pods.iter().filter(|p| p.is_broker() == own.is_broker());
@@ -258,9 +264,10 @@ fn next_repair<'a>(pods: &'a [ClassifiedPod<'_>]) -> Option<&'a PodRestart> {
     }
     let unready = first(|pod| pod.trouble.is_none()).filter(may_restart)?;
     // The leader restarts last, whether it is ready or not.
-    let followers_first = (unready.group)
+    let followers_first = unready
+        .group
         .is_some_and(|g| g.elected.is_some() || g.failover.is_some() && unready.is_master);
-    (pods.iter())
+    pods.iter()
         .take_while(|own| followers_first && own.wanted != unready.wanted)
         .filter(|own| own.wanted.stateful_set == unready.wanted.stateful_set)
         .find_map(ClassifiedPod::regular_restart)
@@ -314,7 +321,9 @@ pub(super) fn plan_rolling_restart(
         ClassifiedPod {
             pod,
             group,
-            unhealthy: (check_healthy(observed, &wanted, group).err()).filter(|_| !is_ignored),
+            unhealthy: check_healthy(observed, &wanted, group)
+                .err()
+                .filter(|_| !is_ignored),
             is_master: group.is_some_and(|group| group.master.as_ref() == Some(&wanted.pod))
                 || role == Some(BrokerStatusRole::Master),
             state: restart_state(cluster, objects, observed, &gate, &wanted),
@@ -351,7 +360,9 @@ pub(super) fn plan_rolling_restart(
     });
     let unfinished = pods.iter().find_map(ClassifiedPod::unfinished_step);
     let mut delay = pods.iter().find_map(ClassifiedPod::delays_others).cloned();
-    let name_server = (pods.iter().filter(|own| !own.is_broker()))
+    let name_server = pods
+        .iter()
+        .filter(|own| !own.is_broker())
         .find_map(ClassifiedPod::regular_restart)
         .filter(|_| !pods.iter().any(ClassifiedPod::delays_name_servers));
 

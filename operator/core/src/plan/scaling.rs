@@ -166,7 +166,10 @@ pub fn required_reports(
             || !cluster.broker.fenced.is_empty()
             || observed.rolls && parallel_restart::max_unavailable_groups(cluster) > 1,
         users: is_emptied
-            || (cluster.broker.desired_groups.iter())
+            || cluster
+                .broker
+                .desired_groups
+                .iter()
                 .any(|group| recorded_close_reason(cluster, observed, *group).is_some()),
         readers: changes_groups,
         unread: leaving,
@@ -296,11 +299,11 @@ pub(super) fn scale(
         } else {
             // It goes on as it was. A closed one has to pass the checks of a leaving group again.
             let name = names::broker_group(&cluster.name, group);
-            let was_closed = (observed
+            let was_closed = observed
                 .records
                 .contains_key(&name)
-                .then_some(recorded.is_some()))
-            .or_else(|| Some(observed.claim_record(&name)?.is_closed));
+                .then_some(recorded.is_some())
+                .or_else(|| Some(observed.claim_record(&name)?.is_closed));
             let others_have_run = !running.is_empty() || observed.kept_claim_record().is_some();
             let joins = was_closed.unwrap_or(others_have_run || !wanted.contains(&group));
             joins.then_some(BrokerGroupCloseReason::Joining)
@@ -432,7 +435,9 @@ impl ScalingPlanner<'_> {
     fn join(&mut self) {
         use BrokerGroupCloseReason::{Joining, New};
         let closed = self.cluster.broker.closed.clone();
-        let (mut joining, mut established): (Vec<i32>, Vec<i32>) = (self.observed.groups())
+        let (mut joining, mut established): (Vec<i32>, Vec<i32>) = self
+            .observed
+            .groups()
             .partition(|group| matches!(closed.get(group), Some(New | Joining)));
         if established.is_empty() {
             established.extend(joining.iter().filter(|group| closed[group] == Joining));
@@ -491,7 +496,10 @@ impl ScalingPlanner<'_> {
                 self.name(group)
             ));
         } else if is_new || retention::has_released_claim(self.cluster, self.observed, group) {
-            (self.cluster.broker.closed).insert(group, BrokerGroupCloseReason::Joining);
+            self.cluster
+                .broker
+                .closed
+                .insert(group, BrokerGroupCloseReason::Joining);
             self.wait(format!("{} is being opened", self.name(group)));
         } else {
             self.cluster.broker.closed.remove(&group);
@@ -537,7 +545,9 @@ impl ScalingPlanner<'_> {
                     .collect(),
                 ..PlannedMetadataCopy::default()
             };
-            let lacks_users = (other.users.iter())
+            let lacks_users = other
+                .users
+                .iter()
                 .any(|(name, has_password)| *has_password && !own.users.contains_key(name));
             if lacks_users || !copy.topics.is_empty() || !copy.consumer_groups.is_empty() {
                 copies.push(copy);
@@ -741,7 +751,10 @@ impl ScalingPlanner<'_> {
             self.cluster.broker.groups.remove(&group);
         } else {
             if !is_closed {
-                (self.cluster.broker.closed).insert(group, BrokerGroupCloseReason::Leaving);
+                self.cluster
+                    .broker
+                    .closed
+                    .insert(group, BrokerGroupCloseReason::Leaving);
             }
             self.scaling.released = Some(group);
         }
@@ -755,7 +768,9 @@ pub(super) fn remaining_backlog(
     observed: &ObservedCluster,
     group: i32,
 ) -> Option<ScaleInBlockingBacklog> {
-    let unread = (observed.pods.iter())
+    let unread = observed
+        .pods
+        .iter()
         .filter(|pod| names::group_of(&pod.name) == Some(group) && !pod.terminating)
         .find_map(|pod| pod.server.as_ref()?.unread.clone())?;
     Some(ScaleInBlockingBacklog::new(

@@ -12,7 +12,10 @@ use crate::record::RolloutRecord;
 use crate::validate::{SendCheckFailure, ValidatedClusterSpec};
 
 fn brokers(observed: &ObservedCluster) -> impl Iterator<Item = (i32, &ObservedPod)> {
-    (observed.pods.iter()).filter_map(|pod| Some((names::group_of(&pod.name)?, pod)))
+    observed
+        .pods
+        .iter()
+        .filter_map(|pod| Some((names::group_of(&pod.name)?, pod)))
 }
 
 /// The brokers to check now if they are masters, with their groups. There are none outside of a
@@ -23,7 +26,9 @@ pub fn required_send_checks<'a>(
 ) -> Vec<(i32, &'a ObservedPod)> {
     let is_outdated = |(group, pod): (i32, &ObservedPod)| {
         let set = names::broker_group(&cluster.name, group);
-        let file = (observed.config_files.get(&set))
+        let file = observed
+            .config_files
+            .get(&set)
             .and_then(|all| all.get(&format!("{}.conf", pod.name)));
         let running = pod.server.as_ref().and_then(|s| s.config_hash.as_ref());
         pod.restart.is_some()
@@ -48,9 +53,13 @@ pub fn required_send_checks<'a>(
         return Vec::new();
     }
     let is_open = |pod: &ObservedPod| {
-        (pod.server.as_ref()).is_some_and(|s| allows_writes(s.values.get(PERMISSION)))
+        pod.server
+            .as_ref()
+            .is_some_and(|s| allows_writes(s.values.get(PERMISSION)))
     };
-    (staying().filter(|(_, pod)| !pod.ignored && is_open(pod))).collect()
+    staying()
+        .filter(|(_, pod)| !pod.ignored && is_open(pod))
+        .collect()
 }
 
 fn results(

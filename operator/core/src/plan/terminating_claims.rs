@@ -23,8 +23,11 @@ pub fn postpone_stops(
     let gate = SafetyGate::new(cluster, observed);
     let blocker = |set: &String| Some(gate.check(GatedStep::StopPods(set)).err()?.why);
     let name_servers = names::name_server(&cluster.name);
-    let groups = (observed.groups()).map(|group| names::broker_group(&cluster.name, group));
-    let stays_awake = (groups.chain([name_servers.clone()]))
+    let groups = observed
+        .groups()
+        .map(|group| names::broker_group(&cluster.name, group));
+    let stays_awake = groups
+        .chain([name_servers.clone()])
         .take_while(|_| cluster.hibernated)
         .find_map(|set| blocker(&set))
         .or_else(|| {
@@ -35,14 +38,16 @@ pub fn postpone_stops(
             let name = cluster.broker.name(group);
             Some(format!("{name} is moving to another storage class"))
         });
-    let kept = (observed.running_size(&name_servers))
+    let kept = observed
+        .running_size(&name_servers)
         .filter(|size| *size > cluster.name_server.replicas)
         .and_then(|size| Some((size, blocker(&name_servers)?)));
     cluster.hibernated &= stays_awake.is_none();
     if let Some((size, _)) = kept {
         cluster.name_server.replicas = size;
     }
-    (stays_awake.map(|why| format!("the cluster hibernates later: {why}")))
+    stays_awake
+        .map(|why| format!("the cluster hibernates later: {why}"))
         .or(kept.map(|(_, why)| format!("name servers are removed later: {why}")))
 }
 

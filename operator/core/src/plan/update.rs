@@ -146,7 +146,11 @@ fn pinned_files(
     live: &StatefulSetRecord,
     existing: Option<&BTreeMap<String, String>>,
 ) -> BTreeMap<String, String> {
-    let mut hashes = (live.applied.config_hashes.iter()).zip(config_hashes(existing));
+    let mut hashes = live
+        .applied
+        .config_hashes
+        .iter()
+        .zip(config_hashes(existing));
     let existing = existing.filter(|_| hashes.all(|(recorded, actual)| *recorded == actual));
     let pinned = |(name, text): (&String, &String)| {
         let old = existing.and_then(|files| files.get(name));
@@ -159,7 +163,11 @@ fn pinned_files(
 /// The version whose pod settings a cluster has; an older one as long as any pod has its settings.
 pub fn settings_version(plan: &super::ReconcilePlan) -> Option<String> {
     let own = &plan.cluster.operator_version;
-    let mut versions = (plan.objects.records.values()).map(|r| &r.applied.operator_version);
+    let mut versions = plan
+        .objects
+        .records
+        .values()
+        .map(|r| &r.applied.operator_version);
     let version = versions.find(|version| *version != own).unwrap_or(own);
     Some(version.clone()).filter(|version| !version.is_empty())
 }

@@ -31,7 +31,7 @@ pub(super) fn available_condition(
     if !has_name_server {
         return ConditionUpdate::new(AVAILABLE, false, "NoNameServer", "no name server is ready");
     }
-    let closed: Vec<String> = (groups.iter())
+    let closed: Vec<String> = groups.iter()
         .filter_map(|group| {
             let name = &group.name;
             match too_few_replicas(observed, group) {
@@ -84,7 +84,10 @@ fn master_pod<'a>(
     observed: &'a ObservedCluster,
     group: &ObservedBrokerGroup,
 ) -> Option<&'a ObservedPod> {
-    let master = (group.brokers.iter()).find(|b| b.role == Some(BrokerStatusRole::Master))?;
+    let master = group
+        .brokers
+        .iter()
+        .find(|b| b.role == Some(BrokerStatusRole::Master))?;
     observed.pod(&master.pod)
 }
 
@@ -100,11 +103,15 @@ fn too_few_replicas(
         in_sync,
     };
     // A leader that has lost its majority needs a moment to notice.
-    let of_raft = (group.elected.as_ref())
+    let of_raft = group
+        .elected
+        .as_ref()
         .map(|raft| ReplicaCounts::of_raft(raft.voters.len(), raft.active.len()));
     // After a change of the mode, a master keeps its role until it restarts.
-    let is_synchronous =
-        (server.values.get("brokerRole")).is_some_and(|role| role == "SYNC_MASTER");
+    let is_synchronous = server
+        .values
+        .get("brokerRole")
+        .is_some_and(|role| role == "SYNC_MASTER");
     let of_fixed_roles = match &server.replication {
         ReplicationStatus::Master { slaves, .. } if is_synchronous => {
             Some(counts(2, 1 + slaves.len()))
@@ -115,7 +122,9 @@ fn too_few_replicas(
     let is_up = |broker: &&ObservedReplica| {
         broker.in_sync == Some(true) || observed.pod(&broker.pod).is_some_and(|pod| pod.ready)
     };
-    let of_failover = (group.failover.as_ref())
+    let of_failover = group
+        .failover
+        .as_ref()
         .and_then(|_| server.values.get("minInSyncReplicas")?.parse().ok())
         .map(|required| counts(required, group.brokers.iter().filter(is_up).count()));
     [of_raft, of_fixed_roles, of_failover]

@@ -49,7 +49,11 @@ pub(super) fn has_begun(
     brokers: &[BrokerStatus],
     previous: Option<&RocketClusterStatus>,
 ) -> bool {
-    let mut first = (cluster.broker.groups.keys()).map(|g| names::broker_pod(&cluster.name, *g, 0));
+    let mut first = cluster
+        .broker
+        .groups
+        .keys()
+        .map(|g| names::broker_pod(&cluster.name, *g, 0));
     let is_ready = |pod: String| brokers.iter().any(|row| row.pod == pod && row.ready);
     cluster.broker.restore.is_some()
         && (was_restored(cluster, previous) || !brokers.is_empty() && first.all(is_ready))

@@ -48,7 +48,10 @@ pub(super) fn last_election(group: &ObservedBrokerGroup) -> Option<ElectionStatu
         // The API server keeps whole seconds.
         time: Time(Timestamp::from_second(state.election.time_ms / 1_000).ok()?),
         elected: pod_of(failover, state.master),
-        previous_master: (state.election.previous_master).map(|id| pod_of(failover, id)),
+        previous_master: state
+            .election
+            .previous_master
+            .map(|id| pod_of(failover, id)),
     })
 }
 
@@ -73,12 +76,18 @@ pub(super) fn degraded_reason(
             .iter()
             .filter(|w| elapsed_seconds(w, now) >= patience)
     };
-    let missing = (group.brokers.iter()).find(|b| waits().any(|wait| wait.r#for == b.pod));
+    let missing = group
+        .brokers
+        .iter()
+        .find(|b| waits().any(|wait| wait.r#for == b.pod));
     let (name, missing) = (&group.name, &missing?.pod);
     let Some(master) = &group.master else {
         // Without a report, other conditions say what is wrong with the pods.
         let unknown = || format!("start {missing}, and a majority of the name servers");
-        let problem = (failover.problem.clone()).or(failover.state.as_ref().map(|_| unknown()))?;
+        let problem = failover
+            .problem
+            .clone()
+            .or(failover.state.as_ref().map(|_| unknown()))?;
         return Some(("NoMaster", format!("{name} has no master: {problem}")));
     };
     let state = failover.state.as_ref()?;
@@ -108,7 +117,9 @@ pub fn new_elections(
     after: &RocketClusterStatus,
 ) -> Vec<(String, bool)> {
     let known = || before.iter().flat_map(|status| &status.broker_groups);
-    let new = (after.broker_groups.iter())
+    let new = after
+        .broker_groups
+        .iter()
         .filter(|new| !known().any(|old| old.name == new.name && old.epoch == new.epoch));
     new.filter_map(|group| {
         let (election, epoch) = (group.last_election.as_ref()?, group.epoch?);

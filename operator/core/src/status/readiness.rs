@@ -57,16 +57,22 @@ impl ReadinessInput<'_> {
     pub(super) fn verdict(&self) -> ReadinessVerdict {
         let cluster = &self.plan.cluster;
         let stalled = self.stalled();
-        let ready = (self.migrating())
+        let ready = self
+            .migrating()
             .or_else(|| self.unhealthy())
-            .or_else(|| (stalled.as_ref()).map(|why| not_ready(&why.reason, &why.message)))
+            .or_else(|| {
+                stalled
+                    .as_ref()
+                    .map(|why| not_ready(&why.reason, &why.message))
+            })
             .or_else(|| self.unfinished())
             .unwrap_or_else(|| self.ready());
         let applied_spec_hash = if ready.status {
             Some(&cluster.spec_hash)
         } else {
             // Once another spec has changed the cluster, the last one is no longer applied.
-            (self.applied_spec_hash()).filter(|hash| cluster.paused || **hash == cluster.spec_hash)
+            self.applied_spec_hash()
+                .filter(|hash| cluster.paused || **hash == cluster.spec_hash)
         };
         ReadinessVerdict {
             why_not: stalled.or_else(|| reconciling(&ready)),
@@ -82,7 +88,9 @@ impl ReadinessInput<'_> {
     /// The changes of the spec that are not carried out.
     fn refusals(&self) -> impl Iterator<Item = &RejectedSpecChange> {
         // A request for one pod says nothing about the spec.
-        (self.plan.refusals.iter())
+        self.plan
+            .refusals
+            .iter()
             .filter(|refusal| refusal.reason != RefusalReason::RebuildRefused)
     }
 
@@ -131,12 +139,18 @@ impl ReadinessInput<'_> {
     }
 
     fn is_in_time(&self) -> bool {
-        (self.waiting.iter()).all(|wait| elapsed_seconds(wait, self.now) < LONG_WAIT_SECONDS)
+        self.waiting
+            .iter()
+            .all(|wait| elapsed_seconds(wait, self.now) < LONG_WAIT_SECONDS)
     }
 
     /// Groups that are still copying from their old masters, or taking over.
     fn migrating(&self) -> Option<ConditionUpdate> {
-        let moving: Vec<String> = (self.plan.migration.rows.iter())
+        let moving: Vec<String> = self
+            .plan
+            .migration
+            .rows
+            .iter()
             .filter(|row| matches!(row.step, MigrationStep::Copying | MigrationStep::TakingOver))
             .map(|row| format!("{}: {}", row.name, row.message))
             .collect();
@@ -192,7 +206,8 @@ impl ReadinessInput<'_> {
                 "no master takes messages yet",
             ))
         } else {
-            (self.console).map(|wait| not_ready("ConsoleNotReady", &wait.message))
+            self.console
+                .map(|wait| not_ready("ConsoleNotReady", &wait.message))
         }
     }
 

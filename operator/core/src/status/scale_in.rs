@@ -24,7 +24,7 @@ pub(super) fn scale_in_status(
     now: &Time,
 ) -> Option<ScaleInStatus> {
     let scale_in = plan.scaling.scale_in.as_ref()?;
-    let messages = (scale_in.left.as_ref()).map(|left| round_up(left.messages()));
+    let messages = scale_in.left.as_ref().map(|left| round_up(left.messages()));
     let before = previous.and_then(|status| status.scale_in.as_ref());
     let stands_still = before.filter(|before| {
         let is_less = matches!((messages, before.messages), (Some(now), Some(then)) if now < then);

@@ -60,7 +60,9 @@ pub fn place_ordered_topics(
 
 /// Whether a group has this name, or cannot be asked.
 pub(super) fn may_exist(brokers: &[BrokerGroupMetadata], name: &str) -> bool {
-    (brokers.iter()).any(|broker| broker.table.is_err() || broker.row(name).is_some())
+    brokers
+        .iter()
+        .any(|broker| broker.table.is_err() || broker.row(name).is_some())
 }
 
 fn is_outdated(brokers: &[BrokerGroupMetadata]) -> bool {
@@ -95,7 +97,8 @@ pub(super) fn template<'a>(
     name: &str,
 ) -> Option<&'a BrokerMetadataEntry> {
     let is_static = |row: &BrokerMetadataEntry| {
-        (row.as_topic()).is_some_and(|topic| topic.mapping_detail.is_some())
+        row.as_topic()
+            .is_some_and(|topic| topic.mapping_detail.is_some())
     };
     let mut rows = brokers.iter().filter_map(|broker| broker.row(name));
     rows.find(|row| is_ordered(row) && !is_static(row))

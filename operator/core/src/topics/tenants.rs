@@ -66,7 +66,12 @@ pub fn blocker(cluster: &RocketCluster) -> Option<MetadataReconcileBlocker> {
 
 /// Whether the namespace of an object may refer to the cluster.
 pub fn has_grant(cluster: &RocketCluster, object: &DesiredMetadata) -> bool {
-    !object.is_tenant || (cluster.spec.tenants.iter()).any(|own| own.namespace == object.namespace)
+    !object.is_tenant
+        || cluster
+            .spec
+            .tenants
+            .iter()
+            .any(|own| own.namespace == object.namespace)
 }
 
 /// The valid tenants of a cluster, by namespace.
@@ -125,7 +130,9 @@ impl<'a> Tenants<'a> {
             };
             object.problem = Some(MetadataProblem::NotAllowed(message));
         }
-        let claimed_before: BTreeSet<String> = (objects.iter().map(|object| &object.name))
+        let claimed_before: BTreeSet<String> = objects
+            .iter()
+            .map(|object| &object.name)
             .filter(|name| claims.contains_key(*name))
             .cloned()
             .collect();
@@ -296,9 +303,10 @@ fn confine(object: &mut DesiredMetadata, tenant: &TenantSpec) {
 
 fn is_allowed(entry: &PolicyEntryInfo, prefix: &str) -> bool {
     let is_own = match entry.resource.split_once(':') {
-        Some(("Topic", name)) => {
-            (name.strip_prefix(DLQ_GROUP_TOPIC_PREFIX).unwrap_or(name)).starts_with(prefix)
-        }
+        Some(("Topic", name)) => name
+            .strip_prefix(DLQ_GROUP_TOPIC_PREFIX)
+            .unwrap_or(name)
+            .starts_with(prefix),
         Some(("Group", name)) => name.starts_with(prefix),
         _ => false,
     };
@@ -308,7 +316,9 @@ fn is_allowed(entry: &PolicyEntryInfo, prefix: &str) -> bool {
 
 /// The other accounts of the users with new claims, whose rows [`check_new_users`] needs.
 pub fn accounts_to_check(users: &[DesiredMetadata]) -> impl Iterator<Item = String> {
-    let new = (users.iter()).filter(|user| user.has_new_claim && !user.lacks_password());
+    let new = users
+        .iter()
+        .filter(|user| user.has_new_claim && !user.lacks_password());
     new.flat_map(|user| accounts::predecessors(&user.name).chain(accounts::successors(&user.name)))
 }
 
@@ -321,8 +331,11 @@ pub fn check_new_users(
     claims: &mut TenantClaims,
 ) -> BTreeSet<String> {
     let name_of = |user: &DesiredMetadata| accounts::split(&user.name).0.to_owned();
-    let mut refused: BTreeSet<String> =
-        (users.iter().filter(|user| user.has_new_claim).map(name_of)).collect();
+    let mut refused: BTreeSet<String> = users
+        .iter()
+        .filter(|user| user.has_new_claim)
+        .map(name_of)
+        .collect();
     for user in users.iter_mut().filter(|user| user.has_new_claim) {
         let MetadataPatch::User(patch) = &mut user.patch else {
             continue;
@@ -361,7 +374,8 @@ fn check_account(
     let is_free_or_own = if rows.is_empty() {
         !accounts::predecessors(account).any(|earlier| may_exist(brokers, &earlier))
     } else {
-        (rows.iter()).all(|row| row.info.password.as_deref() == Some(password))
+        rows.iter()
+            .all(|row| row.info.password.as_deref() == Some(password))
     };
     let is_latest = !accounts::successors(account).any(|later| may_exist(brokers, &later));
     (is_free_or_own && is_latest)

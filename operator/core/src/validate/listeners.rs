@@ -13,7 +13,10 @@ pub(super) fn check(
     replicas: i32,
     problems: &mut SpecFieldErrors,
 ) -> Vec<ListenerSpec> {
-    let tls = (spec.security.as_ref()).and_then(|security| security.tls.as_ref());
+    let tls = spec
+        .security
+        .as_ref()
+        .and_then(|security| security.tls.as_ref());
     for (at, listener) in spec.listeners.iter().enumerate() {
         let mut add = |field: &str, sentence: String| {
             problems.add(format!("spec.listeners[{at}].{field}"), sentence);
@@ -67,7 +70,10 @@ pub(super) fn check(
                 ),
             );
         }
-        if (listener.grpc_bootstrap_port).is_some_and(|port| (first..=last).contains(&port)) {
+        if listener
+            .grpc_bootstrap_port
+            .is_some_and(|port| (first..=last).contains(&port))
+        {
             add(
                 "grpcBootstrapPort",
                 format!(

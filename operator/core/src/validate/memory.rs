@@ -30,13 +30,17 @@ pub(super) fn check(
     problems: &mut SpecFieldErrors,
 ) {
     let reserved: u64 = reserved_mib(config).iter().sum();
-    let limits = (broker.pools_or_default().into_iter().enumerate()).filter_map(|(index, pool)| {
-        let (path, resources) = match pool.resources {
-            Some(own) => (format!("spec.broker.pools[{index}]"), own),
-            None => ("spec.broker".to_owned(), broker.resources.clone()?),
-        };
-        Some((path, resources.limits?.remove("memory")?.0))
-    });
+    let limits = broker
+        .pools_or_default()
+        .into_iter()
+        .enumerate()
+        .filter_map(|(index, pool)| {
+            let (path, resources) = match pool.resources {
+                Some(own) => (format!("spec.broker.pools[{index}]"), own),
+                None => ("spec.broker".to_owned(), broker.resources.clone()?),
+            };
+            Some((path, resources.limits?.remove("memory")?.0))
+        });
     for (path, limit) in BTreeMap::from_iter(limits) {
         // For Kubernetes, a limit of 0 is none.
         let too_small = 1..=u128::from(reserved) << 20;

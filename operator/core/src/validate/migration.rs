@@ -61,7 +61,8 @@ impl ValidatedBrokerSpec {
 
     /// Whether all brokers of this group are slaves of a master of the old cluster.
     pub fn follows_source(&self, group: i32) -> bool {
-        (self.migration.as_ref())
+        self.migration
+            .as_ref()
             .is_some_and(|m| m.stages.get(&group) != Some(&MigrationStage::TakenOver))
     }
 
@@ -116,8 +117,13 @@ pub(super) fn check(
             "a dledger group cannot copy the log of a master: choose another mode",
         );
     }
-    let restores = (broker.backup.as_ref()).is_some_and(|backup| backup.restore_when_empty);
-    let is_secured = (spec.security.as_ref())
+    let restores = broker
+        .backup
+        .as_ref()
+        .is_some_and(|backup| backup.restore_when_empty);
+    let is_secured = spec
+        .security
+        .as_ref()
         .is_some_and(|security| security.tls.is_some() || security.authentication.is_some());
     for (field, is_set) in [
         ("spec.broker.failover", broker.failover.is_some()),

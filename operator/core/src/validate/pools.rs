@@ -133,7 +133,9 @@ pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> 
             name: spec.name,
             first_group: spec.first_group,
             size: spec.storage.size,
-            storage_class_name: (spec.storage.storage_class_name)
+            storage_class_name: spec
+                .storage
+                .storage_class_name
                 .or_else(|| broker.storage.storage_class_name.clone()),
             pod_settings: PoolPodSettings {
                 resources: spec.resources,

@@ -96,7 +96,9 @@ impl SecuritySettings {
             authentication: spec.authentication.as_ref().map(|asked| asked.mode),
             signs: PasswordRotation::only(spec.brokers_password()),
             tls: tls.map(|asked| ValidatedTlsSpec {
-                secret: (asked.secret_ref.clone())
+                secret: asked
+                    .secret_ref
+                    .clone()
                     .map_or_else(|| names::tls_secret(cluster), |secret| secret.name),
                 extra_ca: None,
                 checks: true,

@@ -190,7 +190,9 @@ async fn replicas_that_are_needed_stay_when_their_stateful_set_is_made_again() {
     let (fake, context) = running(spec("2m-2s-async", &[&replicas(3)])).await;
     let size = || fake.get("statefulsets", "demo-broker-0").unwrap()["spec"]["replicas"].take();
     // The slave that stays is behind, so the other one has the only complete copy.
-    (fake.state().lag).insert("demo-broker-0-1".to_owned(), 1 << 40);
+    fake.state()
+        .lag
+        .insert("demo-broker-0-1".to_owned(), 1 << 40);
     fake.state().orphan_dependents("demo-broker-0");
     fake.remove("statefulsets", "demo-broker-0");
     fake.user_applies("demo", spec("2m-2s-async", &[&replicas(2)]));
@@ -223,7 +225,9 @@ async fn a_copy_whose_claim_is_deleted_restarts_when_all_others_have_every_messa
     for mode in ["2m-2s-async", "dledger"] {
         let (fake, context) = running(spec(mode, &[&three])).await;
         fake.delete_claim_of("demo-broker-0-1");
-        (fake.state().lag).insert("demo-broker-0-2".to_owned(), 1 << 40);
+        fake.state()
+            .lag
+            .insert("demo-broker-0-2".to_owned(), 1 << 40);
         annotate(&fake, "demo-broker-0-1", RESTART, "now");
         reconcile_times(&fake, &context, 3).await;
         assert_eq!(restarts(&fake), [""; 0], "{mode}");

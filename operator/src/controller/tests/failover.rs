@@ -335,6 +335,10 @@ async fn a_service_is_lent_only_to_the_member_that_was_watched() {
         fake.edit("pods", pod, |pod| pod["status"]["podIP"] = ip);
     }
     assert_eq!(selected().await, "demo-broker-0-0");
-    (fake.state().elected.get_mut("demo-broker-0").unwrap()).leader = Some("n2".to_owned());
+    fake.state()
+        .elected
+        .get_mut("demo-broker-0")
+        .unwrap()
+        .leader = Some("n2".to_owned());
     assert_eq!(selected().await, "demo-broker-0-2");
 }

@@ -122,7 +122,12 @@ async fn a_new_cluster_does_not_take_over_because_its_file_says_so() {
 async fn a_master_that_was_read_only_before_keeps_its_timer_messages() {
     let fake = following().await;
     let read_only = ("brokerPermission".to_owned(), "4".to_owned());
-    (fake.state().sources.get_mut("broker-a").unwrap().keys).extend([read_only]);
+    fake.state()
+        .sources
+        .get_mut("broker-a")
+        .unwrap()
+        .keys
+        .extend([read_only]);
     fake.user_applies("demo", spec(&NAMES[..1]));
     rounds(&fake, 11).await;
     assert_eq!(first_row(&fake)["step"], "TakenOver");

@@ -176,7 +176,9 @@ async fn secrets_stay_as_long_as_volumes_and_kept_volumes_grow() {
     assert_eq!(owned(), 0);
 
     let is_kept = |plural: &str| ["secrets", "persistentvolumeclaims"].contains(&plural);
-    (fake.state().objects).retain(|(plural, ..), _| is_kept(plural));
+    fake.state()
+        .objects
+        .retain(|(plural, ..), _| is_kept(plural));
     fake.user_applies("demo", spec("2Gi", "Retain"));
     converge(&fake, &fake.context(), "demo").await;
     let claim = fake.get("persistentvolumeclaims", "data-demo-broker-0-0");

@@ -179,7 +179,9 @@ async fn a_group_goes_when_its_messages_are_read_and_its_topics_are_elsewhere() 
 #[tokio::test]
 async fn a_group_stays_open_while_the_other_master_waits_for_its_slave() {
     let (fake, context) = running(with_groups("2m-2s-sync", 2)).await;
-    (fake.state().lag).insert("demo-broker-0-1".to_owned(), 1 << 40);
+    fake.state()
+        .lag
+        .insert("demo-broker-0-1".to_owned(), 1 << 40);
     fake.user_applies("demo", with_groups("2m-2s-sync", 1));
     reconcile_repeatedly(&fake, &context).await;
     assert_eq!(permission(&fake, "demo-broker-1-0"), "6");

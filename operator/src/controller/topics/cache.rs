@@ -287,7 +287,9 @@ impl MetadataCacheWriter {
                 set.changed.insert(name.clone());
             }
         }
-        (index.sets.iter())
+        index
+            .sets
+            .iter()
             .filter(|(key, set)| covers(key.kind, &key.namespace) || !set.changed.is_empty())
             .map(|(key, _)| key.clone())
             .collect()

@@ -39,18 +39,24 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
         .collect();
     // `None` if an object cannot be identified, which may be the one that is missed.
     let unknown_names = |listed: ListedMetadataResources| {
-        let unknown = (listed.declared.iter())
+        let unknown = listed
+            .declared
+            .iter()
             .filter(|object| !known.contains(&(&object.uid, object.generation)));
         (!listed.some_unidentified).then(|| unknown.map(|object| object.name.clone()).collect())
     };
     let is_gone = |planned: &PlannedMetadataDeletion, unknown: &Option<BTreeSet<String>>| {
-        (unknown.as_ref()).is_some_and(|names| !names.contains(accounts::split(&planned.name).0))
+        unknown
+            .as_ref()
+            .is_some_and(|names| !names.contains(accounts::split(&planned.name).0))
     };
     let unknown = unknown_names(list_resources::<K>(context, key, Some(&key.namespace)).await?);
     deletions.retain(|planned| is_gone(planned, &unknown));
 
     let tenant_of = |planned: &PlannedMetadataDeletion| {
-        (claims.get(accounts::split(&planned.name).0)).map(|claim| &claim.namespace)
+        claims
+            .get(accounts::split(&planned.name).0)
+            .map(|claim| &claim.namespace)
     };
     for namespace in BTreeSet::from_iter(deletions.iter().filter_map(tenant_of)) {
         let mut unknown = None;

@@ -255,11 +255,14 @@ impl<'a> MetadataPass<'a> {
             MetadataResourceKind::User => {
                 let foreign =
                     tenants::check_new_users(&mut declared, &brokers, &mut recorded.claims);
-                (users.superseded).retain(|name| !foreign.contains(accounts::split(name).0));
+                users
+                    .superseded
+                    .retain(|name| !foreign.contains(accounts::split(name).0));
                 // A restore may have lost the note about an account, or brought the account back.
                 for table in brokers.iter().flat_map(|broker| &broker.table) {
                     let superseded = users.superseded.iter();
-                    (recorded.notes)
+                    recorded
+                        .notes
                         .extend(superseded.filter(|name| table.contains_key(*name)).cloned());
                 }
             }
@@ -362,16 +365,24 @@ async fn read_brokers(
         return Vec::new();
     };
     let masters = masters(status);
-    let read = (masters.iter())
+    let read = masters
+        .iter()
         .map(|(name, master)| read_group(&*shared.brokers, kind, name, master, declared, names));
     let mut brokers = future::join_all(read).await;
     // After a failed reconcile, the status has the new generation and the old groups.
     let is_outdated = status.observed_generation != cluster.metadata.generation
-        || (cluster.spec.broker.explicit_group_names().iter())
+        || cluster
+            .spec
+            .broker
+            .explicit_group_names()
+            .iter()
             .any(|name| !masters.contains_key(name.as_str()));
     for broker in &mut brokers {
         broker.is_outdated = is_outdated;
-        broker.leaves = (status.scale_in.as_ref()).is_some_and(|row| row.group == broker.name);
+        broker.leaves = status
+            .scale_in
+            .as_ref()
+            .is_some_and(|row| row.group == broker.name);
     }
     brokers
 }

@@ -318,7 +318,9 @@ impl UserSecretReconciler<'_> {
         let key = (self.cluster.uid().unwrap_or_default(), name.clone());
         let secret = match cache.get(&key) {
             Some(cached) => Some(cached),
-            None => (self.get(&self.namespace, &name).await?)
+            None => self
+                .get(&self.namespace, &name)
+                .await?
                 .map(|found| UserSecret::new(key, &self.namespace, &found))
                 .filter(|found| security::check_user(&found.data).is_ok())
                 .inspect(|found| cache.insert(found)),
@@ -337,7 +339,8 @@ impl UserSecretReconciler<'_> {
         );
         // A renewal must get the password that is in the Secret by now.
         let generation = user.options.renewal.generation;
-        let is_settled = (user.credentials())
+        let is_settled = user
+            .credentials()
             .is_some_and(|known| accounts::split(&known.username).1 >= generation);
         if let Some(cached) = cache.get(&cache_key).filter(|_| is_settled) {
             return Ok(PasswordOrigin::Provided(cached.data[key].clone()));
@@ -544,7 +547,9 @@ impl UserSecretReconciler<'_> {
         let mut failed = None;
         for master in masters(&status).into_values() {
             let table = match master {
-                Ok(address) => (self.shared.brokers)
+                Ok(address) => self
+                    .shared
+                    .brokers
                     .table(address, MetadataResourceKind::User, &names)
                     .await
                     .map_err(|error| error.to_string()),

@@ -119,7 +119,9 @@ impl PubSubStats {
         self.unanswered += 1;
         self.undelivered += self.consumer_groups;
         let late = due.elapsed().as_micros() as u64;
-        (self.sends.send_schedule_delay).saturating_record(late.max(1));
+        self.sends
+            .send_schedule_delay
+            .saturating_record(late.max(1));
     }
 
     /// A send has its response.
@@ -414,10 +416,13 @@ impl<'a> PubSubGenerator<'a> {
             self.stats.delivered(now - self.began, body);
         }
         let opaque = response.request_slot_index;
-        let own =
-            (self.subscriptions.get_mut(opaque as usize)).context("a response without a pull")?;
+        let own = self
+            .subscriptions
+            .get_mut(opaque as usize)
+            .context("a response without a pull")?;
         let field = own.offset.map_or("offset", |_| "nextBeginOffset");
-        let offset = (response.field(field))
+        let offset = response
+            .field(field)
             .with_context(|| format!("no {field} in {}", response.remark()))?;
         own.offset = Some(offset);
         let (topic, queue) = (&self.topics[own.topic], own.queue);

@@ -133,7 +133,9 @@ mod tests {
         let (on, off) = (table("enable"), table("disable"));
         let [a, b, c] = ["a", "b", "c"].map(str::to_owned);
         let rows = user_rows(&["clerk".to_owned()], &[(&a, &on), (&b, &off), (&c, &on)]);
-        let seen = (rows.iter()).map(|row| (row.settings.is_enabled, row.brokers.concat()));
+        let seen = rows
+            .iter()
+            .map(|row| (row.settings.is_enabled, row.brokers.concat()));
         assert_eq!(
             Vec::from_iter(seen),
             [(true, "ac".to_owned()), (false, "b".to_owned())]

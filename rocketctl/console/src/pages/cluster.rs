@@ -81,7 +81,9 @@ impl BrokerGroupFailoverRow {
         let states = members.iter().filter_map(|member| member.state.as_ref());
         let state = states.max_by_key(|state| state.version)?;
         let in_sync = state.in_sync.iter().filter_map(|id| state.members.get(id));
-        let master = (members.iter()).find(|m| m.is_master && m.report.id == state.master);
+        let master = members
+            .iter()
+            .find(|m| m.is_master && m.report.id == state.master);
         let problem = members.iter().find_map(|member| member.problem.clone());
         Some(Self {
             epoch: state.epoch,
@@ -262,7 +264,9 @@ pub(crate) fn page(
 /// The replicas of a group, as its master reports them.
 fn replica_counts(master: &BrokerStatusReport, registered: usize) -> Option<ReplicaCounts> {
     if let Some(health) = &master.runtime.health {
-        return (health.is_master).then(|| health.replicas.with_registered(registered));
+        return health
+            .is_master
+            .then(|| health.replicas.with_registered(registered));
     }
     // Apache's brokers report only their connections.
     let slaves = &master.replication.as_ref()?.ha_connection_info;

@@ -103,7 +103,8 @@ pub(crate) fn lag(
         let change = now.stats.lite_lag? - before.stats.lite_lag?;
         (seconds >= 0.5).then(|| change as f64 / seconds)
     });
-    let lag_change = (of_queues.map(|(produced, consumed)| produced - consumed))
+    let lag_change = of_queues
+        .map(|(produced, consumed)| produced - consumed)
         .or_else(|| of_lite_topics.sum());
     ConsumerGroupLagSummary {
         lag: Some(lag),

@@ -36,7 +36,8 @@ pub(crate) fn summary(
     let known = || brokers.iter().flatten();
     let minutes = known().map(|info| info.ttl).filter(|ttl| *ttl > 0).min();
     LiteParentTopicSummary {
-        count: (brokers.iter())
+        count: brokers
+            .iter()
             .map(|info| info.map(|info| i64::from(info.lite_topic_count)))
             .sum(),
         expiration_ms: minutes.map(|minutes| i64::from(minutes) * 60_000),

@@ -25,7 +25,7 @@ pub(super) async fn users(visit: ConsoleRequestContext) -> Response {
         Ok(masters) => masters,
         Err(why) => return ConsolePageError::offline(why).show(&visit),
     };
-    let asked = (masters.iter()).map(|master| {
+    let asked = masters.iter().map(|master| {
         join(
             cache.users(&master.1, masters.len()),
             if_open(&cache, master),
@@ -84,7 +84,10 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
         quotas.extend(of_topics.map(|(name, quota)| ("topic", name.as_str(), *quota)));
         let of_groups = groups.value.iter().flat_map(|groups| &groups.1);
         quotas.extend(of_groups.map(|(name, quota)| ("group", name.as_str(), *quota)));
-        let health = (report.value.as_ref()).and_then(|report| report.runtime.health.as_ref());
+        let health = report
+            .value
+            .as_ref()
+            .and_then(|report| report.runtime.health.as_ref());
         brokers.push(BrokerQuotas {
             broker,
             quotas,

@@ -26,7 +26,8 @@ fn history(
     group: &str,
     progress: &[&CachedAdminResponse<BrokerConsumeProgress>],
 ) -> ConsumerGroupHistory {
-    let reports: Option<Vec<_>> = (progress.iter())
+    let reports: Option<Vec<_>> = progress
+        .iter()
         .map(|known| Some((known.fetched_at_ms, &known.value.as_ref()?.stats)))
         .collect();
     let history = reports.map(|reports| cache.with_history(group, &reports, Clone::clone));

@@ -335,7 +335,10 @@ pub(super) async fn detail(
     let page = messages::MessageDetailPage {
         groups: groups.ok(),
         trace,
-        dead_letter_of: (message.topic.strip_prefix(DLQ_GROUP_TOPIC_PREFIX)).map(str::to_owned),
+        dead_letter_of: message
+            .topic
+            .strip_prefix(DLQ_GROUP_TOPIC_PREFIX)
+            .map(str::to_owned),
         row: messages::row(broker, &message),
         offset_id: message.msg_id.clone(),
         physical_offset: message.physical_offset,

@@ -42,7 +42,9 @@ pub(super) async fn broker(Path(address): Path<String>, visit: ConsoleRequestCon
         return unknown().show(&visit);
     };
     let members = &group.broker_addrs;
-    let asked = (members.values()).map(async |at| (at.clone(), cache.report(at, 1).await));
+    let asked = members
+        .values()
+        .map(async |at| (at.clone(), cache.report(at, 1).await));
     let (reports, config) = join(join_all(asked), cache.broker_config(&address)).await;
     let reports: BTreeMap<_, _> = reports.into_iter().collect();
     let groups = cluster::page(&table, &reports).groups;

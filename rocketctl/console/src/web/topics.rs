@@ -374,12 +374,12 @@ pub(super) async fn send(Path(name): Path<String>, change: ClusterChangeFormRequ
         "" => queues
             .get(usize::try_from(now).unwrap_or(0) % queues.len().max(1))
             .ok_or(ConsoleSendError::NoWritableQueue),
-        name => (change
+        name => change
             .context
             .cluster
             .admin()
             .lite_topic_queue(&queues, name)
-            .await)
+            .await
             .map_err(ConsoleSendError::from)
             .and_then(|queue| {
                 queue.ok_or_else(|| ConsoleSendError::LiteTopicNotWritable(name.to_owned()))

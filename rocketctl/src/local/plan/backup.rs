@@ -69,7 +69,10 @@ impl LocalHelperContainerPlanner<'_> {
             return Ok(None);
         };
         let own = self.directory.join(&self.pod.name);
-        let mounts: BTreeMap<String, PathBuf> = (container.volume_mounts.iter().flatten())
+        let mounts: BTreeMap<String, PathBuf> = container
+            .volume_mounts
+            .iter()
+            .flatten()
             .map(|mount| (mount.mount_path.clone(), own.join(&mount.name)))
             .collect();
         let variables = container.env.as_deref().unwrap_or_default();

@@ -171,7 +171,8 @@ impl LocalClusterSupervisor {
                 .keys()
                 .map(|group| (*group, cluster.broker.pool(*group)));
             last.broker.groups = pools.collect();
-            last.broker.closed = (groups.into_iter())
+            last.broker.closed = groups
+                .into_iter()
                 .filter_map(|(group, reason)| Some((group, reason?)))
                 .collect();
             last.failover = self.directory.failover()?;
@@ -324,8 +325,10 @@ impl LocalClusterSupervisor {
         {
             return Ok(false);
         }
-        let groups =
-            (broker.groups.keys()).map(|group| (*group, broker.closed.get(group).copied()));
+        let groups = broker
+            .groups
+            .keys()
+            .map(|group| (*group, broker.closed.get(group).copied()));
         directory.write_groups(&BTreeMap::from_iter(groups))?;
         directory.write_failover(&plan.cluster.failover)?;
         directory.write_migration(broker.migration.as_ref())?;
@@ -377,8 +380,10 @@ impl LocalClusterSupervisor {
             s.scale_in = scale_in.map(removal);
             s.problem = scale_in
                 .and_then(|group| {
-                    let is_stuck =
-                        (group.left.as_ref()).is_some_and(ScaleInBlockingBacklog::is_stuck);
+                    let is_stuck = group
+                        .left
+                        .as_ref()
+                        .is_some_and(ScaleInBlockingBacklog::is_stuck);
                     let remedy = group.remedy.as_deref().filter(|_| group.is_refused);
                     let remedy = remedy.or(is_stuck.then_some(SCALE_IN_REMEDY))?;
                     Some(format!("{}: {remedy}", removal(group)))

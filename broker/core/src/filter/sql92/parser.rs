@@ -133,7 +133,9 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
                 .iter()
                 .map(|name| MessagePropertyFinder::new(name))
                 .collect(),
-            properties_bytes: (parser.property_names.iter())
+            properties_bytes: parser
+                .property_names
+                .iter()
                 .map(|name| size_of::<MessagePropertyFinder>() + ALLOCATION_BYTES + name.len())
                 .sum(),
             first_unparsed_word: first_ignored_word,

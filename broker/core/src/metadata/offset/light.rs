@@ -81,7 +81,10 @@ impl ConsumerGroupTopicOffsets {
     pub(super) fn as_idle(&self) -> Option<i64> {
         let offset = self.committed.get(&0).copied().unwrap_or(-1);
         let is_idle = self.committed.keys().all(|id| *id == 0)
-            && (self.pulled.iter()).all(|(id, pulled)| *id == 0 && *pulled <= offset.max(0))
+            && self
+                .pulled
+                .iter()
+                .all(|(id, pulled)| *id == 0 && *pulled <= offset.max(0))
             && self.pending_resets.is_empty()
             && self.master_offsets_at_slave_commit.is_empty()
             && self.queue_ids_pending_state_log.is_empty();
@@ -109,11 +112,19 @@ impl ConsumerOffsetManager {
     pub(super) fn new_cell(&self, group: &str, topic: &str) -> Arc<ConsumerGroupTopicOffsetsMutex> {
         let cell = ConsumerGroupTopicOffsetsMutex::default();
         if store::is_light_queue(topic) {
-            (self.light_queue_compaction_queue.lock().new_keys).push((group.into(), topic.into()));
+            self.light_queue_compaction_queue
+                .lock()
+                .new_keys
+                .push((group.into(), topic.into()));
             let idle = take_idle(&mut self.compact_light_queue_offsets.write(), group, topic);
-            (cell.offsets.lock().committed).extend(idle.map(|offset| (0, offset)));
+            cell.offsets
+                .lock()
+                .committed
+                .extend(idle.map(|offset| (0, offset)));
             let new = usize::from(idle.is_none());
-            (self.counts.on_light_queues).fetch_add(new, Ordering::Relaxed);
+            self.counts
+                .on_light_queues
+                .fetch_add(new, Ordering::Relaxed);
         } else {
             self.counts.on_topics.fetch_add(1, Ordering::Relaxed);
         }
@@ -161,7 +172,9 @@ impl ConsumerOffsetManager {
                 let is_used = Arc::strong_count(cell) > 1;
                 let idle = (!is_used).then(|| cell.offsets.lock().as_idle());
                 let Some(offset) = idle.flatten() else {
-                    (self.light_queue_compaction_queue.lock().keys_to_retry)
+                    self.light_queue_compaction_queue
+                        .lock()
+                        .keys_to_retry
                         .push_back((group.clone(), queue.clone()));
                     continue;
                 };
@@ -184,7 +197,11 @@ impl ConsumerOffsetManager {
     pub(crate) fn visit_idle(&self, mut each: impl FnMut(&str, Vec<(String, i64)>)) {
         let mut keys = Vec::new();
         for (group, queues) in self.compact_light_queue_offsets.read().iter() {
-            keys.extend((queues.parents()).map(|parent| (group.clone(), parent.to_owned())));
+            keys.extend(
+                queues
+                    .parents()
+                    .map(|parent| (group.clone(), parent.to_owned())),
+            );
         }
         keys.sort();
         for (group, parent) in &keys {

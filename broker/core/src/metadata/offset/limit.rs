@@ -84,6 +84,8 @@ impl ConsumerOffsetManager {
         let cells: usize = groups.values().map(HashMap::len).sum();
         let on_topics = cells.saturating_sub(self.light_cell_count());
         self.counts.on_topics.store(on_topics, Ordering::Relaxed);
-        (self.counts.on_light_queues).store(self.light_offset_count(), Ordering::Relaxed);
+        self.counts
+            .on_light_queues
+            .store(self.light_offset_count(), Ordering::Relaxed);
     }
 }

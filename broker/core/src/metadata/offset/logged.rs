@@ -327,9 +327,10 @@ impl ConsumerOffsetManager {
             queues.visit(|queue, offset| {
                 let groups = self.offsets_by_group.read();
                 match groups.get(group).and_then(|topics| topics.get(queue)) {
-                    Some(cell) => {
-                        (cell.offsets.lock()).apply(0, StateLogConsumerOffset::of_light(*offset))
-                    }
+                    Some(cell) => cell
+                        .offsets
+                        .lock()
+                        .apply(0, StateLogConsumerOffset::of_light(*offset)),
                     None => set_idle(
                         &mut self.compact_light_queue_offsets.write(),
                         group,

@@ -724,7 +724,9 @@ impl ConsumerOffsetManager {
         });
         let idle = self.compact_light_queue_offsets.read();
         let is_light = store::is_light_queue(topic);
-        let idle = (idle.iter()).filter(|(_, queues)| is_light && queues.get(topic).is_some());
+        let idle = idle
+            .iter()
+            .filter(|(_, queues)| is_light && queues.get(topic).is_some());
         hit.map(|(group, _)| group)
             .chain(idle.map(|(group, _)| group))
             .map(|group| group.to_string())

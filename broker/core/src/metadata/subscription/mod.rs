@@ -149,7 +149,7 @@ impl SubscriptionGroupManager {
     pub fn quotas(&self) -> Vec<(String, Arc<QuotaLimiter>)> {
         let inner = self.inner.read();
         let limited = |(name, group): (&String, &Arc<_>)| {
-            (self.quota(group)).map(|limiter| (name.clone(), limiter))
+            self.quota(group).map(|limiter| (name.clone(), limiter))
         };
         inner.groups.iter().filter_map(limited).collect()
     }
@@ -350,7 +350,8 @@ impl SubscriptionGroupManager {
     fn changed(&self, inner: &mut SubscriptionGroupTables) {
         inner.data_version.next_version(self.clock.now_ms());
         let has_attributes = |group: &Arc<SubscriptionGroupConfig>| !group.attributes.is_empty();
-        (self.quota_limiters.lock())
+        self.quota_limiters
+            .lock()
             .retain(|name, _| inner.groups.get(name).is_some_and(has_attributes));
         self.save();
     }

@@ -99,7 +99,7 @@ impl ReplicaStateFiles {
             let id = text
                 .trim()
                 .strip_prefix(&self.cluster_and_broker_name_prefix);
-            (id.and_then(|id| id.parse().ok())).ok_or_else(|| {
+            id.and_then(|id| id.parse().ok()).ok_or_else(|| {
                 format!(
                     "it does not name a member of {}",
                     self.cluster_and_broker_name_prefix
@@ -251,7 +251,9 @@ pub(super) fn keep_truncated(
     while at < end {
         bytes.clear();
         let max = (end - at).min(COPY_BYTES) as usize;
-        at += (store.read_range(at, max, &mut bytes)).map_err(io::Error::other)? as u64;
+        at += store
+            .read_range(at, max, &mut bytes)
+            .map_err(io::Error::other)? as u64;
         file.write_all(&bytes)?;
     }
     file.sync_all().map(|()| path)

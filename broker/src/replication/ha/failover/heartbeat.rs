@@ -79,7 +79,9 @@ pub(super) async fn run(failover: &ControllerModeFailoverService) {
                     tracing::info!("the controller answers again after {} s", after.as_secs());
                 }
                 let keeps_master = !may_lead && !response.has_candidate;
-                (failover.member()).accept(&report, response, sent_at, answered_at);
+                failover
+                    .member()
+                    .accept(&report, response, sent_at, answered_at);
                 failover.election().set_controller_contact(Ok(answered_at));
                 failover
                     .is_unfit_without_successor
@@ -174,7 +176,9 @@ async fn send(
         route.leader_address_index = (route.leader_address_index + 1) % addresses.len();
     }
     route.forwarder = forwarder;
-    (forward(failover, route, &request).await).unwrap_or(Err(reason))
+    forward(failover, route, &request)
+        .await
+        .unwrap_or(Err(reason))
 }
 
 /// `None` without a response of the leader. The forwarder is then forgotten.

@@ -183,16 +183,18 @@ impl LightQueueIndex {
 
     fn encode_page(&self, parent: &str, cursor: usize, out: &mut Vec<u8>) -> Option<usize> {
         let heads = self.queue_states.lock();
-        (heads.queues_by_name).visit_page(parent, cursor, PAGE_QUEUES, |queue_name, row| {
-            if row.state.max_offset > 0 {
-                let entry = LightQueueJournalEntry {
-                    commit_log_point: LightQueueJournalOrderKey::default(),
-                    queue_name,
-                    payload: LightQueueJournalPayload::Head(row.state.clone(), None),
-                };
-                entry.encode(out);
-            }
-        })
+        heads
+            .queues_by_name
+            .visit_page(parent, cursor, PAGE_QUEUES, |queue_name, row| {
+                if row.state.max_offset > 0 {
+                    let entry = LightQueueJournalEntry {
+                        commit_log_point: LightQueueJournalOrderKey::default(),
+                        queue_name,
+                        payload: LightQueueJournalPayload::Head(row.state.clone(), None),
+                    };
+                    entry.encode(out);
+                }
+            })
     }
 
     /// Raises the minimum offsets after log files were deleted, and deletes the journal's files

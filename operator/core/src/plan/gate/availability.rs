@@ -39,8 +39,11 @@ pub(in crate::plan) fn may_take_messages(cluster: &ValidatedClusterSpec, group: 
     } else {
         1
     };
-    let is_fenced =
-        |ordinal| (broker.fenced).contains(&names::broker_pod(&cluster.name, group, ordinal));
+    let is_fenced = |ordinal| {
+        broker
+            .fenced
+            .contains(&names::broker_pod(&cluster.name, group, ordinal))
+    };
     allows_writes(broker.config.get(PERMISSION)) && !(0..candidates).all(is_fenced)
 }
 
@@ -48,7 +51,10 @@ impl SafetyGate<'_> {
     fn send_states(&self) -> impl Iterator<Item = (i32, GroupSendState)> {
         let state = |group: &ObservedBrokerGroup| {
             let closed = self.cluster.broker.closed.get(&group.group);
-            let mut pods = (group.brokers.iter()).filter_map(|b| self.observed.pod(&b.pod));
+            let mut pods = group
+                .brokers
+                .iter()
+                .filter_map(|b| self.observed.pod(&b.pod));
             if closed == Some(&BrokerGroupCloseReason::Leaving)
                 || !may_take_messages(self.cluster, group.group)
             {
@@ -61,13 +67,21 @@ impl SafetyGate<'_> {
                 GroupSendState::Pending
             }
         };
-        let all = (self.sends).get_or_init(|| self.groups().iter().map(state).collect());
-        (self.cluster.broker.groups.keys().copied()).zip(all.iter().copied())
+        let all = self
+            .sends
+            .get_or_init(|| self.groups().iter().map(state).collect());
+        self.cluster
+            .broker
+            .groups
+            .keys()
+            .copied()
+            .zip(all.iter().copied())
     }
 
     /// The groups in this state.
     fn groups_in(&self, wanted: GroupSendState) -> impl Iterator<Item = i32> {
-        (self.send_states()).filter_map(move |(group, state)| (state == wanted).then_some(group))
+        self.send_states()
+            .filter_map(move |(group, state)| (state == wanted).then_some(group))
     }
 
     /// The topics to which clients can send in a group; `None` if its master has not told them.
@@ -136,18 +150,21 @@ impl SafetyGate<'_> {
     /// A master with a fixed role is not ready until a name server knows it, but it serves the
     /// clients that have its route. That may take one period after its start, or after theirs.
     fn is_registering(&self, pod: &ObservedPod) -> bool {
-        let name_servers =
-            (self.observed.pods.iter()).filter(|pod| names::group_of(&pod.name).is_none());
+        let name_servers = self
+            .observed
+            .pods
+            .iter()
+            .filter(|pod| names::group_of(&pod.name).is_none());
         let is_recent = |since| self.observed.now.duration_since(since) < REGISTRATION_PERIOD;
         let takes_messages = |server: &ObservedServerStatus| {
             matches!(server.replication, ReplicationStatus::Master { .. })
                 && allows_writes(server.values.get(PERMISSION))
         };
         !pod.ready
-            && (name_servers
+            && name_servers
                 .chain([pod])
-                .filter_map(|pod| pod.ready_changed))
-            .any(is_recent)
+                .filter_map(|pod| pod.ready_changed)
+                .any(is_recent)
             && pod.server.as_ref().is_some_and(takes_messages)
     }
 
@@ -193,7 +210,10 @@ impl SafetyGate<'_> {
         };
         let can_elect = group.elected.is_some()
             || self.cluster.failover.is_wanted()
-                && (group.failover.as_ref()).is_some_and(|failover| failover.has_controller);
+                && group
+                    .failover
+                    .as_ref()
+                    .is_some_and(|failover| failover.has_controller);
         let hands_over = can_elect
             && self.cluster.broker.fenced.contains(pod)
             && failover::successor(self.cluster, self.observed, group).is_some();
@@ -254,7 +274,10 @@ impl SafetyGate<'_> {
             let mut masters = staying
                 .iter()
                 .filter_map(|own| self.group(*own)?.master.as_ref());
-            if (found.brokers.keys()).any(|pod| names::group_of(pod) == Some(group))
+            if found
+                .brokers
+                .keys()
+                .any(|pod| names::group_of(pod) == Some(group))
                 && let Some(master) = masters.find(|pod| !found.brokers.contains_key(*pod))
             {
                 return StepRisk::LastWritableQueue.waits(format!(
@@ -271,7 +294,13 @@ impl SafetyGate<'_> {
             return Ok(());
         }
         let known = self.inventories();
-        if let Some(silent) = (self.cluster.broker.groups.keys()).find(|g| !known.contains_key(g)) {
+        if let Some(silent) = self
+            .cluster
+            .broker
+            .groups
+            .keys()
+            .find(|g| !known.contains_key(g))
+        {
             return StepRisk::LastWritableQueue.waits(self.no_answer(*silent));
         }
         let is_last = |topic: &&String| {

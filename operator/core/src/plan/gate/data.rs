@@ -139,7 +139,9 @@ impl SafetyGate<'_> {
     pub(super) fn keeps_last_master(&self, wanted: &DesiredPod) -> Result<(), StepBlocker> {
         let first = names::broker_pod(&self.cluster.name, wanted.group, 0);
         if self.cluster.failover.stage(wanted.group) == FailoverStage::Leaving
-            && (self.group(wanted.group)).is_none_or(|group| group.master.as_ref() != Some(&first))
+            && self
+                .group(wanted.group)
+                .is_none_or(|group| group.master.as_ref() != Some(&first))
         {
             return StepRisk::LastCopy.waits(format!("{first} is not the master"));
         }
@@ -230,7 +232,8 @@ impl SafetyGate<'_> {
         pod: &ObservedPod,
     ) -> Result<(), StepBlocker> {
         let (cluster, observed, set) = (self.cluster, self.observed, &wanted.stateful_set);
-        let templates = (observed.stateful_set(set))
+        let templates = observed
+            .stateful_set(set)
             .and_then(|set| set.spec.as_ref()?.volume_claim_templates.as_deref());
         let pool = cluster.broker.pool(wanted.group);
         if templates.map(claim_class) != Some(pool.storage_class_name.as_ref()) {
@@ -240,7 +243,8 @@ impl SafetyGate<'_> {
             return Ok(());
         }
         let hands_over = cluster.elects_master(wanted.group)
-            && (self.group(wanted.group))
+            && self
+                .group(wanted.group)
                 .is_some_and(|group| failover::successor(cluster, observed, group).is_some());
         self.has_other_copies(wanted, pod, hands_over)?;
         self.keeps_quorum(wanted, pod)
@@ -266,7 +270,9 @@ impl SafetyGate<'_> {
         let standing = group.broker(wanted.ordinal).filter(|_| !hands_over);
         if standing.is_some_and(|broker| broker.role == Some(BrokerStatusRole::Master)) {
             let brokers = &self.cluster.broker;
-            let mut candidates = (group.brokers.iter())
+            let mut candidates = group
+                .brokers
+                .iter()
                 .filter(|own| own.pod != wanted.pod && own.ordinal < brokers.replicas_per_group);
             let are_fenced = self.cluster.elects_master(wanted.group)
                 && candidates.all(|own| brokers.fenced.contains(&own.pod));

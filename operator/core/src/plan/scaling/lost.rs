@@ -49,7 +49,8 @@ pub(in crate::plan) fn entry(
     if !cluster.broker.scale_in.lost_broker_groups.contains(&name) {
         return LostBrokerGroupEntry::Missing;
     }
-    let is_stale = (observed.group_record(&cluster.name, group))
+    let is_stale = observed
+        .group_record(&cluster.name, group)
         .is_none_or(|record| record.has_stale_lost_entry)
         || possible_masters(observed, group).any(|pod| pod.server.is_some());
     if is_stale {
@@ -73,7 +74,9 @@ pub(in crate::plan) fn absent_since(
             .as_ref()?;
         let is_current = set.metadata.uid.as_ref() == Some(&absence.stateful_set_uid)
             && cluster.generation == absence.generation;
-        (Timestamp::from_second(absence.since).ok()).filter(|_| is_current)
+        Timestamp::from_second(absence.since)
+            .ok()
+            .filter(|_| is_current)
     };
     possible_masters(observed, group)
         .next()

@@ -75,7 +75,9 @@ fn a_topic_that_is_ordered_on_any_group_keeps_its_queues() {
 fn a_group_whose_first_broker_is_fenced_takes_no_messages_once_failover_is_to_go() {
     let broker = json!({"fenced": ["demo-broker-0-0"]});
     let mut leaving = cluster(json!({"mode": "2m-2s-sync", "broker": broker}));
-    (leaving.failover).set_stage(0, FailoverStage::On(DataDurability::Required));
+    leaving
+        .failover
+        .set_stage(0, FailoverStage::On(DataDurability::Required));
     assert!(!may_take_messages(&leaving, 0));
 }
 
@@ -201,7 +203,9 @@ fn keys_move_only_for_topics_that_the_user_names() {
         assert!(!permission(&named, "demo-broker-1-0") || !copies(&named).is_empty());
     }
     let mut compacted = TopicConfig::new("state", 4, 6);
-    (compacted.attributes).insert(CLEANUP_POLICY.to_owned(), "compaction".to_owned());
+    compacted
+        .attributes
+        .insert(CLEANUP_POLICY.to_owned(), "compaction".to_owned());
     assert!(TopicSummary::from(&compacted).ordered);
 }
 

@@ -60,7 +60,9 @@ fn largest() -> (ReconcilePlan, ObservedCluster) {
             wanted.ordinal
         ));
         pod.zone = Some(format!("eu-central-1-{}", wanted.ordinal % 3));
-        (observed.broker_ips).insert(wanted.pod.clone(), "172.20.100.100".to_owned());
+        observed
+            .broker_ips
+            .insert(wanted.pod.clone(), "172.20.100.100".to_owned());
         pod.name = wanted.pod;
         pod
     }));

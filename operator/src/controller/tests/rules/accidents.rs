@@ -45,7 +45,9 @@ impl History {
             image.rsplit(':').next().unwrap().to_owned()
         };
         let state = self.fake.state();
-        let consoles = (state.all_of("deployments")).map(|(_, own)| &own["spec"]["template"]);
+        let consoles = state
+            .all_of("deployments")
+            .map(|(_, own)| &own["spec"]["template"]);
         let pods = state.all_of("pods").map(|(_, pod)| pod).chain(consoles);
         let containers = pods.flat_map(|pod| pod["spec"]["containers"].as_array().unwrap());
         containers.map(tag).collect()
@@ -533,7 +535,7 @@ fn an_unfinished_update_does_not_ask_for_the_next_one() {
     play("multi-master", manual, async |history| {
         history.fake.lose_node_of(&["demo-broker-1-0"]);
         history.upgrade_operator();
-        (history.fake).edit("rocketclusters", "demo", |cluster| {
+        history.fake.edit("rocketclusters", "demo", |cluster| {
             cluster["metadata"]["annotations"][ANNOTATION_UPDATE_TO] = json!("v2");
         });
         history.wait().await?;
@@ -639,7 +641,9 @@ fn a_claim_that_a_person_has_made_is_protected_like_any_other() {
     play("single-master", json!({}), async |history| {
         history.unlabel_claim_of("demo-broker-0-0");
         history.step(STEP_TIME).await?;
-        let claim = (history.fake).get("persistentvolumeclaims", "data-demo-broker-0-0");
+        let claim = history
+            .fake
+            .get("persistentvolumeclaims", "data-demo-broker-0-0");
         assert_eq!(
             claim.unwrap()["metadata"]["labels"][operator_core::build::LABEL_CLUSTER],
             "demo"

@@ -328,7 +328,7 @@ impl History {
         }
         self.log.push(format!("{set} is scaled to {replicas}"));
         self.model.may_remove_pods = true;
-        (self.fake).edit("statefulsets", set, |set| {
+        self.fake.edit("statefulsets", set, |set| {
             set["spec"]["replicas"] = json!(replicas)
         });
     }
@@ -336,9 +336,10 @@ impl History {
     /// A claim that a person has made, for example from a snapshot, has no labels.
     pub(super) fn unlabel_claim_of(&mut self, pod: &str) {
         self.log.push(format!("the claim of {pod} has no labels"));
-        (self.fake).edit("persistentvolumeclaims", &format!("data-{pod}"), |claim| {
-            claim["metadata"]["labels"] = json!({});
-        });
+        self.fake
+            .edit("persistentvolumeclaims", &format!("data-{pod}"), |claim| {
+                claim["metadata"]["labels"] = json!({});
+            });
     }
 
     /// A ResourceQuota leaves `room` for so many more pods.
@@ -589,7 +590,7 @@ impl History {
         self.model.note_new_cluster();
         self.apply_spec(spec);
         let uid = self.new_uid();
-        (self.fake).edit("rocketclusters", "demo", |o| {
+        self.fake.edit("rocketclusters", "demo", |o| {
             o["metadata"]["uid"] = json!(uid)
         });
         Ok(())
@@ -644,8 +645,12 @@ impl History {
             let replicas = set["spec"]["replicas"].as_i64().unwrap();
             (policy["whenScaled"] == "Delete").then(|| (name.clone(), replicas))
         };
-        let sets =
-            Vec::from_iter((self.fake.state().all_of("statefulsets")).filter_map(deletes_claims));
+        let sets = Vec::from_iter(
+            self.fake
+                .state()
+                .all_of("statefulsets")
+                .filter_map(deletes_claims),
+        );
         for (name, replicas) in sets {
             self.delete_claims(&name, replicas)?;
         }

@@ -170,11 +170,10 @@ impl ClusterFacts {
 
     /// The groups to which clients can send messages of a topic.
     fn route(&self, topic: &str) -> BTreeSet<&String> {
-        (self
-            .writable
+        self.writable
             .iter()
-            .filter(|set| self.has_queues(set, topic)))
-        .collect()
+            .filter(|set| self.has_queues(set, topic))
+            .collect()
     }
 
     fn has_queues(&self, set: &str, topic: &str) -> bool {
@@ -206,13 +205,16 @@ fn set_of(pod: &str) -> &str {
 pub(super) fn pool_of(spec: &Value, set: &str) -> Option<Value> {
     let group: i64 = set.rsplit_once('-')?.1.parse().ok()?;
     let pools = spec["broker"]["pools"].as_array().cloned();
-    (pools.unwrap_or_else(|| vec![json!({})]).into_iter()).find(|pool| {
-        let first = pool["firstGroup"].as_i64().unwrap_or(0);
-        let groups = pool["groups"]
-            .as_i64()
-            .or(spec["broker"]["groups"].as_i64());
-        (first..first + groups.unwrap_or(0)).contains(&group)
-    })
+    pools
+        .unwrap_or_else(|| vec![json!({})])
+        .into_iter()
+        .find(|pool| {
+            let first = pool["firstGroup"].as_i64().unwrap_or(0);
+            let groups = pool["groups"]
+                .as_i64()
+                .or(spec["broker"]["groups"].as_i64());
+            (first..first + groups.unwrap_or(0)).contains(&group)
+        })
 }
 
 /// A field of `storage` as the spec has it for the volume of this pod.
@@ -255,11 +257,11 @@ impl History {
             writable: BTreeSet::new(),
             drops_volumes: BTreeSet::new(),
             has_name_server: state.has_name_server(),
-            images: (state
+            images: state
                 .all_of("statefulsets")
-                .chain(state.all_of("deployments")))
-            .map(|(name, set)| (name.clone(), image_of(&set["spec"]["template"])))
-            .collect(),
+                .chain(state.all_of("deployments"))
+                .map(|(name, set)| (name.clone(), image_of(&set["spec"]["template"])))
+                .collect(),
         };
         let mut groups: BTreeSet<String> = sets.keys().map(|set| (*set).clone()).collect();
         for (name, pod) in state.all_of("pods") {
@@ -267,8 +269,9 @@ impl History {
             let Some(old) = meta["annotations"]["started-with"].as_str() else {
                 continue;
             };
-            let new =
-                (files.get(&set)).and_then(|map| map["data"][format!("{name}.conf")].as_str());
+            let new = files
+                .get(&set)
+                .and_then(|map| map["data"][format!("{name}.conf")].as_str());
             let revision = sets.get(&set).map(|set| &set["status"]["updateRevision"]);
             let elects = |file: &str| file.contains("enableControllerMode");
             let own = PodFacts {
@@ -306,7 +309,9 @@ impl History {
     /// The file with which a pod would start now.
     pub(super) fn file_of(&self, pod: &str) -> Option<String> {
         let state = self.fake.state();
-        let (_, files) = (state.all_of("configmaps")).find(|(name, _)| *name == set_of(pod))?;
+        let (_, files) = state
+            .all_of("configmaps")
+            .find(|(name, _)| *name == set_of(pod))?;
         Some(files["data"][format!("{pod}.conf")].as_str()?.to_owned())
     }
 
@@ -400,8 +405,9 @@ impl History {
         for (set, _) in after.images.iter().filter(|(_, image)| is_bad(image)) {
             let is_broker = set.contains("-broker-");
             let earlier = before.images.iter();
-            let mut earlier =
-                (earlier.filter(|(other, _)| other.contains("-broker-") == is_broker)).peekable();
+            let mut earlier = earlier
+                .filter(|(other, _)| other.contains("-broker-") == is_broker)
+                .peekable();
             if earlier.peek().is_some()
                 && !earlier.any(|(_, image)| is_bad(image))
                 && !self.any_spec(|spec| spec["updates"]["skipImageCheck"] == true)
@@ -431,7 +437,10 @@ impl History {
         // The user has said that nothing waits for the pod that such a group lacks.
         let is_ignored = |other: &String| {
             !before.writable.contains(other)
-                && (before.pods.iter()).any(|(name, pod)| pod.is_ignored && set_of(name) == other)
+                && before
+                    .pods
+                    .iter()
+                    .any(|(name, pod)| pod.is_ignored && set_of(name) == other)
         };
         for topic in Self::last_queues(set, before, after) {
             let mut others = after
@@ -453,7 +462,9 @@ impl History {
         let hash = |file: &str| config_hash(file.as_bytes());
         let has_new_file =
             self.file_of(pod).as_deref().map(hash) != Some(hash(&before.pods[pod].file));
-        let claim = (self.fake).get("persistentvolumeclaims", &format!("data-{pod}"));
+        let claim = self
+            .fake
+            .get("persistentvolumeclaims", &format!("data-{pod}"));
         let class = storage_of(&self.spec(), pod, "storageClassName");
         let has_other_class = claim.is_some_and(|claim| claim["spec"]["storageClassName"] != class);
         if !before.pods[pod].has_reason_to_restart && !has_new_file && !has_other_class {
@@ -536,7 +547,10 @@ impl History {
     /// volumes.
     fn check_kept_queues(&mut self, facts: &ClusterFacts) -> Checked {
         for (set, topic) in &self.model.keeps_topic {
-            let lacks = (facts.topics.get(set)).is_some_and(|own| !own.contains_key(topic));
+            let lacks = facts
+                .topics
+                .get(set)
+                .is_some_and(|own| !own.contains_key(topic));
             if lacks && !self.may_move(topic) {
                 return NoSurprise.broken(format!("{topic} does not return to {set}"));
             }
@@ -614,7 +628,11 @@ impl History {
         names(
             &scale_in["lostBrokerGroups"],
             set.trim_start_matches("demo-"),
-        ) && (self.model.had_master.get(set)).is_none_or(|at| now - at >= LOST_AFTER_SECONDS)
+        ) && self
+            .model
+            .had_master
+            .get(set)
+            .is_none_or(|at| now - at >= LOST_AFTER_SECONDS)
     }
 
     /// A group that has none of its former volumes is empty.
@@ -630,7 +648,7 @@ impl History {
                 }));
                 if holders.iter().any(|(name, _)| **name == set) {
                     self.model.has_lost_volumes = true;
-                    self.model.has_lost_last_copy |= !(holders.iter()).any(|(name, _)| {
+                    self.model.has_lost_last_copy |= !holders.iter().any(|(name, _)| {
                         **name != set && self.model.established_groups.contains(*name)
                     });
                 }
@@ -680,7 +698,11 @@ impl History {
     }
 
     pub(super) fn note_deletion(&mut self, plural: &str, name: &str) {
-        let Some(object) = (self.fake.get(plural, name)).filter(|o| !tenants::is_foreign(o)) else {
+        let Some(object) = self
+            .fake
+            .get(plural, name)
+            .filter(|o| !tenants::is_foreign(o))
+        else {
             return;
         };
         self.model.has_keys.retain(|(_, topic)| topic != name);
@@ -713,7 +735,8 @@ impl History {
     fn passwords_of(&self, user: &Value) -> Vec<String> {
         let state = self.fake.state();
         let owner = |secret: &Value| secret["metadata"]["ownerReferences"][0]["uid"].clone();
-        (state.all_of("secrets"))
+        state
+            .all_of("secrets")
             .filter(|(_, secret)| owner(secret) == user["metadata"]["uid"])
             .filter_map(|(_, secret)| {
                 contents(&serde_json::from_value(secret.clone()).unwrap()).remove(PASSWORD)
@@ -788,7 +811,11 @@ impl History {
         self.check_hand_made_topic(&facts)?;
         self.check_tenant_at_rest(&facts)?;
         let state = self.fake.state();
-        if let Some(set) = (state.stores.unread.keys()).find(|set| !facts.topics.contains_key(*set))
+        if let Some(set) = state
+            .stores
+            .unread
+            .keys()
+            .find(|set| !facts.topics.contains_key(*set))
         {
             return Data.broken(format!("no broker has the unread messages of {set}"));
         }
@@ -816,7 +843,9 @@ impl History {
             }
         }
         self.model.has_keys.clone_from(&self.model.keeps_topic);
-        (self.model.has_keys).retain(|(set, topic)| facts.route(topic).contains(set));
+        self.model
+            .has_keys
+            .retain(|(set, topic)| facts.route(topic).contains(set));
         self.model.has_lost_record = false;
         self.model.specs = vec![spec];
         self.model.may_remove_pods = false;
@@ -826,8 +855,10 @@ impl History {
     /// However a group has come to be, it has the topics of the others. If all have lost the topic,
     /// a person makes it again.
     fn check_hand_made_topic(&mut self, facts: &ClusterFacts) -> Checked {
-        let (with, without): (Vec<_>, Vec<_>) =
-            (facts.topics.keys()).partition(|set| facts.has_queues(set, HAND_MADE_TOPIC));
+        let (with, without): (Vec<_>, Vec<_>) = facts
+            .topics
+            .keys()
+            .partition(|set| facts.has_queues(set, HAND_MADE_TOPIC));
         self.model.has_lost_volumes = false;
         self.model.established_groups = facts.groups().cloned().collect();
         let is_lost = std::mem::take(&mut self.model.has_lost_last_copy);
@@ -848,7 +879,11 @@ impl History {
 
     /// The Secrets that the brokers' pods refer to.
     pub(super) fn secrets_in_use(&self) -> Vec<String> {
-        let pod = (self.fake.get("pods", &self.brokers()[0]).unwrap()).to_string();
+        let pod = self
+            .fake
+            .get("pods", &self.brokers()[0])
+            .unwrap()
+            .to_string();
         let mut secrets = self.fake.names("secrets");
         secrets.retain(|name| pod.contains(&format!("\"{name}\"")));
         secrets
@@ -956,12 +991,19 @@ impl History {
     pub(super) async fn check_forecast(&mut self) -> Checked {
         let (old, before) = (self.spec(), self.facts());
         let live = Vec::from_iter(
-            (self.fake.state().all_of("statefulsets"))
+            self.fake
+                .state()
+                .all_of("statefulsets")
                 .map(|(_, set)| serde_json::from_value::<StatefulSet>(set.clone()).unwrap()),
         );
         // The forecast knows neither the topics on kept volumes, nor those that lost ones had.
-        let has_kept_volumes =
-            (self.fake.state().stores.tables.keys()).any(|set| !before.topics.contains_key(set));
+        let has_kept_volumes = self
+            .fake
+            .state()
+            .stores
+            .tables
+            .keys()
+            .any(|set| !before.topics.contains_key(set));
         let placement = |topic: &String| {
             let has = Vec::from_iter(
                 before

@@ -19,7 +19,9 @@ impl History {
     fn placements(&self) -> Vec<String> {
         let text = |value: &Value| value.as_str().unwrap_or("any").to_owned();
         Vec::from_iter(self.brokers().iter().filter_map(|name| {
-            let claim = (self.fake).get("persistentvolumeclaims", &format!("data-{name}"))?;
+            let claim = self
+                .fake
+                .get("persistentvolumeclaims", &format!("data-{name}"))?;
             let disk = text(&self.fake.get("pods", name)?["spec"]["nodeSelector"]["disk"]);
             Some(format!(
                 "{} on {disk}",
@@ -122,10 +124,13 @@ fn a_group_does_not_move_to_smaller_volumes_or_delete_a_claim_of_somebody_else()
     });
     play("dledger", json!({}), async |history| {
         let set_class = |history: &History, class: Value| {
-            (history.fake).edit("persistentvolumeclaims", "data-demo-broker-0-1", |claim| {
-                let patch = json!({"metadata": {"annotations": {ANNOTATION_STORAGE_CLASS: class}}});
-                crate::fixtures::merge_patch(claim, &patch);
-            });
+            history
+                .fake
+                .edit("persistentvolumeclaims", "data-demo-broker-0-1", |claim| {
+                    let patch =
+                        json!({"metadata": {"annotations": {ANNOTATION_STORAGE_CLASS: class}}});
+                    crate::fixtures::merge_patch(claim, &patch);
+                });
         };
         set_class(history, Value::Null);
         history.change("broker.pools", moved()).await?;

@@ -75,7 +75,11 @@ async fn a_new_group_gets_a_user_without_an_object_although_it_lacks_no_topic() 
     rest(&mut history).await;
     history.fake.state().stores.tables.clear();
     let user = BrokerMetadataEntry::User(UserAccount::default());
-    (history.fake.state().stores.metadata)
+    history
+        .fake
+        .state()
+        .stores
+        .metadata
         .table("demo-broker-0", MetadataResourceKind::User)
         .insert("imported".to_owned(), user);
     history.edit_spec("broker.groups", json!(2));

@@ -41,7 +41,8 @@ impl TenantRig {
     }
 
     fn grant(&self, tenants: Value) {
-        (self.fake).edit("rocketclusters", "demo", |o| o["spec"]["tenants"] = tenants);
+        self.fake
+            .edit("rocketclusters", "demo", |o| o["spec"]["tenants"] = tenants);
     }
 
     fn apply(&self, plural: &str, name: &str, mut spec: Value) {
@@ -209,7 +210,7 @@ async fn a_status_tells_nothing_about_other_namespaces() {
     assert_eq!(rig.names(), ["orders=8", "t-shared=2"]);
 
     rig.grant(json!([]));
-    (rig.fake).edit("rocketclusters", "demo", |o| {
+    rig.fake.edit("rocketclusters", "demo", |o| {
         o["spec"]["paused"] = json!(true)
     });
     assert_eq!(rig.ready(TOPICS, "unused").await, "False ClusterNotFound");
@@ -255,7 +256,8 @@ async fn a_user_that_exists_is_not_taken_over() {
         let add = |table: &mut BrokerMetadataTable| table.insert("t-old".to_owned(), row);
         rig.brokers.answer("b", add).unwrap();
         rig.apply(USERS, "t-old", spec);
-        (rig.fake).edit(USERS, "t-old", |o| o["status"]["credentials"] = credentials);
+        rig.fake
+            .edit(USERS, "t-old", |o| o["status"]["credentials"] = credentials);
         rig.brokers.away.lock().unwrap().insert("b".to_owned());
         assert_eq!(rig.ready(USERS, "t-old").await, "False WaitsForBrokers");
         rig.brokers.away.lock().unwrap().clear();
@@ -428,7 +430,7 @@ async fn retain_is_in_effect_when_the_status_says_so_although_the_cluster_is_sto
         rig.apply("rockettopics", "own", json!({"whenDeleted": "Delete"}));
         rig.reconcile().await;
         let stop = |on: bool| {
-            (rig.fake).edit("rocketclusters", "demo", |o| {
+            rig.fake.edit("rocketclusters", "demo", |o| {
                 o["spec"][field] = json!(on.then_some(true))
             })
         };
