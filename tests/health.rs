@@ -182,7 +182,8 @@ impl Cluster {
     }
 
     fn start_server(&mut self, program: &str, name: &str, ports: ServerPorts, config: &str) {
-        let (file, http) = (self.directory.join(format!("{name}.conf")), ports.http);
+        let file = self.directory.join(format!("{name}.conf"));
+        let http = ports.http;
         let addresses = format!(
             "bindAddress=127.0.0.1\nlistenPort={}\nhttpPort={http}\n",
             ports.listen
@@ -264,7 +265,8 @@ impl Cluster {
             let response = self.admin.invoke(master, send).await;
             sent += i64::from(response.is_ok_and(|r| r.code == response_code::SUCCESS));
             if let Some(percent) = consumed_percent {
-                let (topic, offset) = (TOPIC, sent * percent / 100);
+                let topic = TOPIC;
+                let offset = sent * percent / 100;
                 let _ = self
                     .admin
                     .update_consumer_offset(master, GROUP, topic, 0, offset)
@@ -328,10 +330,8 @@ impl Cluster {
         let rules = Vec::from_iter(groups.flat_map(|group| group["rules"].as_array().unwrap()));
         // Each expression is expected to be empty, so promtool prints those that are not.
         let marked = rules.iter().map(|rule| {
-            let (name, expr) = (
-                rule["alert"].as_str().unwrap(),
-                rule["expr"].as_str().unwrap(),
-            );
+            let name = rule["alert"].as_str().unwrap();
+            let expr = rule["expr"].as_str().unwrap();
             let expr = format!(r#"label_replace(count({expr}), "alert", "{name}", "", "")"#);
             json!({"expr": expr, "eval_time": "1m", "exp_samples": []})
         });
@@ -363,7 +363,8 @@ impl Cluster {
 
     /// Causes a failure under load, and waits for all three signals.
     async fn expect(&self, signals: Signals<'_>, failure: impl AsyncFnOnce()) {
-        let (master, before) = (self.master().await, self.scrape().await);
+        let master = self.master().await;
+        let before = self.scrape().await;
         failure().await;
         let Signals {
             reason,
@@ -477,7 +478,8 @@ server_failures! {
 #[tokio::test]
 async fn sends_that_fail_are_counted_by_status() {
     let cluster = Cluster::start(Mode::Sync, false).await;
-    let (master, before) = (cluster.master().await, cluster.scrape().await);
+    let master = cluster.master().await;
+    let before = cluster.scrape().await;
     cluster.signal("b1", Signal::KILL);
     eventually("a send without the slave", async || {
         let response = cluster
@@ -592,11 +594,9 @@ async fn a_failing_backup() {
 async fn raises_nothing_under_load(mode: Mode) {
     let cluster = Cluster::start(mode, mode == Mode::Single).await;
     cluster.create_group().await;
-    let (master, before, began) = (
-        cluster.master().await,
-        cluster.scrape().await,
-        Instant::now(),
-    );
+    let master = cluster.master().await;
+    let before = cluster.scrape().await;
+    let began = Instant::now();
     let quiet = eventually("a verdict of the console", async || {
         loop {
             // The console needs this time to judge the consumer.

@@ -571,7 +571,8 @@ impl Principal {
         let Some(identity) = &self.identity else {
             return Ok(());
         };
-        let (from, user) = (self.address.ip(), self.user());
+        let from = self.address.ip();
+        let user = self.user();
         identity
             .authorizer
             .authorize(code, from, user, |_| true, wanted)
@@ -655,7 +656,8 @@ impl Principal {
             needs_super_user: true,
             ..RequiredAclPermissions::default()
         };
-        let (authorizer, from) = (&identity.authorizer, self.address);
+        let authorizer = &identity.authorizer;
+        let from = self.address;
         // Neither a whitelist of request codes nor `authorizationEnabled=false` exempts from this.
         let decided = if authorizer.is_plain() {
             self.decide(0, as_broker)

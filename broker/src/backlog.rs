@@ -109,7 +109,9 @@ impl<'a> BacklogScanner<'a> {
 
 /// `is_wanted` has a value for each of the first messages of the range.
 fn estimate(offsets: Range<i64>, is_wanted: impl Iterator<Item = bool>) -> Backlog {
-    let (mut scanned, mut wanted, mut first) = (0, 0, None);
+    let mut scanned = 0;
+    let mut wanted = 0;
+    let mut first = None;
     for is_wanted in is_wanted {
         if is_wanted {
             first.get_or_insert(scanned);

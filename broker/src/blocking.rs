@@ -15,7 +15,8 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     broker: &Arc<BrokerState>,
     work: impl FnOnce(&Arc<BrokerState>) -> Result<T, RequestError> + Send + 'static,
 ) -> Result<T, RequestError> {
-    let (state, (sender, result)) = (Arc::clone(broker), tokio::sync::oneshot::channel());
+    let state = Arc::clone(broker);
+    let (sender, result) = tokio::sync::oneshot::channel();
     if !broker
         .pools
         .admin_requests

@@ -245,7 +245,8 @@ impl Broker {
         let built = recorded
             .map_err(BrokerStartError::ReplicaStateFiles)
             .and_then(|()| {
-                let (access, ha_port) = ((tls, acl), replication.port());
+                let access = (tls, acl);
+                let ha_port = replication.port();
                 let addresses = (listen_address, ha_port);
                 let on_damage = OnDamagedStateLog::UseFiles;
                 build(settings, access, clock, store, addresses, on_damage)
@@ -303,7 +304,8 @@ impl Broker {
             let group =
                 DLedgerHandle::start(state, prepared, group).map_err(BrokerStartError::Group)?;
             let _ = broker.context.dledger.set(group);
-            let (context, stop) = (Arc::clone(&broker.context), broker.stop.clone());
+            let context = Arc::clone(&broker.context);
+            let stop = broker.stop.clone();
             broker.spawn(async move {
                 if let Some(group) = context.dledger.get() {
                     stop.run_until_cancelled(group.watch_registration(&context.state))
@@ -333,7 +335,8 @@ impl Broker {
             self.spawn(watch_accounts(Arc::clone(acl), self.stop.clone()));
         }
         for (listener, external) in listeners.grpc {
-            let (context, stop) = (Arc::clone(&self.context), self.stop.clone());
+            let context = Arc::clone(&self.context);
+            let stop = self.stop.clone();
             self.spawn(gateway::serve(context, listener, external, stop));
         }
     }
@@ -393,9 +396,11 @@ impl Broker {
     }
 
     fn serve(&self, port: RemotingPort) {
-        let (listener, fast) = (port.listener, port.is_vip_channel);
+        let listener = port.listener;
+        let fast = port.is_vip_channel;
         let raw = &self.state.node.settings.raw_config;
-        let (memory, authorizer) = (&self.state.node.memory, Authorizer::of(&self.state));
+        let memory = &self.state.node.memory;
+        let authorizer = Authorizer::of(&self.state);
         let defaults = ServerConfig::default();
         let config = ServerConfig {
             max_connections: usize::try_from(raw.max_connections).unwrap_or(1),
@@ -435,7 +440,8 @@ impl Broker {
     }
 
     fn spawn_periodic_tasks(&self) {
-        let (broker, stop) = (Arc::clone(&self.state), self.stop.clone());
+        let broker = Arc::clone(&self.state);
+        let stop = self.stop.clone();
         self.spawn(async move {
             loop {
                 tokio::select! {
@@ -448,7 +454,8 @@ impl Broker {
                 }
             }
         });
-        let (broker, stop) = (Arc::clone(&self.state), self.stop.clone());
+        let broker = Arc::clone(&self.state);
+        let stop = self.stop.clone();
         self.spawn(async move {
             let mut tick = tokio::time::interval(TICK);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
@@ -608,7 +615,8 @@ pub(crate) fn export_metadata(settings: BrokerSettings) -> Result<(), BrokerStar
     let export = || {
         let recorded = ha::ReplicaStateFiles::new(&settings).record_power_loss(&store);
         recorded.map_err(BrokerStartError::ReplicaStateFiles)?;
-        let (store, on_damage) = (Arc::clone(&store), OnDamagedStateLog::Fail);
+        let store = Arc::clone(&store);
+        let on_damage = OnDamagedStateLog::Fail;
         let (state, _) = build(settings, access, clock, store, (address, 0), on_damage)?;
         state.metadata.topics.persist();
         state.metadata.groups.persist();
@@ -647,7 +655,8 @@ fn listen_to_store(
     let weak = Arc::downgrade(state);
     store.on_queue_loaded(Box::new(move |queue| {
         if let Some(state) = weak.upgrade() {
-            let (topic, queue_id) = (queue.topic(), queue.queue_id());
+            let topic = queue.topic();
+            let queue_id = queue.queue_id();
             let offsets = &state.metadata.offsets;
             offsets.report_queue_end(topic, queue_id, queue.end_offset());
         }
@@ -671,7 +680,8 @@ fn listen_to_store(
             && state.state_log.can_release(&log);
         is_free || metadata_sync::request_release(&state, log)
     }));
-    let (weak, ha) = (Arc::downgrade(state), Arc::downgrade(ha));
+    let weak = Arc::downgrade(state);
+    let ha = Arc::downgrade(ha);
     store.on_watermark(Box::new(move |marks| {
         if let (Some(state), Some(ha)) = (weak.upgrade(), ha.upgrade()) {
             ha.log_moved(&state.event_loop);
@@ -780,7 +790,8 @@ pub(crate) fn build(
     ));
     let levels = DelayLevels::new(settings.delay_levels.clone());
     let delivery = || {
-        let (store, topics) = (Arc::clone(&store), Arc::clone(&topics));
+        let store = Arc::clone(&store);
+        let topics = Arc::clone(&topics);
         DueMessageDeliverer::new(store, topics, Arc::clone(&stats), Arc::clone(&state_log))
     };
     let schedule = ScheduleMessageService::load(
@@ -866,10 +877,8 @@ fn load_state_log(
     unlogged: Arc<UnloggedMetadataChanges>,
     on_damage: OnDamagedStateLog,
 ) -> Result<(), BrokerStartError> {
-    let (schedule, timers) = (
-        Arc::downgrade(&state.schedule),
-        Arc::downgrade(&state.timers),
-    );
+    let schedule = Arc::downgrade(&state.schedule);
+    let timers = Arc::downgrade(&state.timers);
     state.state_log.on_progress(Box::new(move |progress| {
         if let Some(schedule) = schedule.upgrade() {
             schedule.apply_logged(&progress.offset_by_level);
@@ -878,7 +887,8 @@ fn load_state_log(
             timers.apply_peer_progress(PeerBrokerTimerProgress::logged(progress));
         }
     }));
-    let (log, tables) = (&state.state_log, &state.metadata);
+    let log = &state.state_log;
+    let tables = &state.metadata;
     let catch_up = || match log.catch_up() {
         Err(error @ StateLogRecordError::Damaged) if on_damage == OnDamagedStateLog::UseFiles => {
             tracing::error!(%error, "topics, groups and offsets are read from their files");
@@ -1022,10 +1032,8 @@ fn serve_probes(settings: &BrokerSettings) -> Result<Arc<HealthProbeState>, Brok
     let http = match settings.raw_config.http_port {
         0 => None,
         port => {
-            let (address, health) = (
-                SocketAddr::new(settings.bind_address, port),
-                Arc::clone(&status) as _,
-            );
+            let address = SocketAddr::new(settings.bind_address, port);
+            let health = Arc::clone(&status) as _;
             if settings.is_default_http_port {
                 http::serve_on_default_port(address, health)
             } else {

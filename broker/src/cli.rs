@@ -151,7 +151,8 @@ fn load(
     for (key, value) in sample {
         config.set(ConfigValueOrigin::Flag("-c"), key, value)?;
     }
-    let (mut hash, mut warnings) = (String::new(), Vec::new());
+    let mut hash = String::new();
+    let mut warnings = Vec::new();
     if let Some(path) = &options.config {
         let bytes = std::fs::read(path).map_err(|source| config::broker::ConfigError::Read {
             path: path.clone(),
@@ -358,7 +359,8 @@ fn export(settings: BrokerSettings) -> anyhow::Result<()> {
         settings.dledger.is_none(),
         "--export-metadata does not apply to a dledger member: Apache's broker cannot read its log"
     );
-    let (root, runtime) = (settings.store_root.clone(), runtime(&settings)?);
+    let root = settings.store_root.clone();
+    let runtime = runtime(&settings)?;
     ensure!(
         root.is_dir(),
         "there is no store in {}: name the broker's file with -c",

@@ -16,12 +16,14 @@ use crate::replication::ha::protocol::{
 /// Both directions of the replication stream read the same in one part and byte by byte.
 pub fn replication_stream(bytes: &[u8]) {
     let read = |part_bytes: usize| {
-        let (mut reader, mut reports) = (SlaveOffsetReportReader::default(), Vec::new());
+        let mut reader = SlaveOffsetReportReader::default();
+        let mut reports = Vec::new();
         for part in bytes.chunks(part_bytes) {
             reader.feed(part, |report| reports.push(report));
         }
         let _ = ReplicaHandshake::from_reports(&reports);
-        let (mut decoder, mut log) = (HaTransferStreamDecoder::default(), Vec::new());
+        let mut decoder = HaTransferStreamDecoder::default();
+        let mut log = Vec::new();
         let is_valid = bytes.chunks(part_bytes).all(|mut part| {
             loop {
                 match decoder.next(&mut part) {

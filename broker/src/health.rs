@@ -54,7 +54,8 @@ pub(crate) fn replica_counts(context: &BrokerContext) -> ReplicaCounts {
         let is_in_sync = |member: &&DLedgerMember| member.recently_active && member.sure;
         ReplicaCounts::of_raft(voters().count(), voters().filter(is_in_sync).count())
     } else if let Some(status) = ha::member_status(broker) {
-        let (required, state) = (required_replicas(&broker.node.config()), status.state);
+        let required = required_replicas(&broker.node.config());
+        let state = status.state;
         let is_in_set = |id: &u64| state.as_ref().is_some_and(|s| s.in_sync.contains(id));
         // The controller removes a member from the set only later, or not at all if it is needed.
         let mut following: Vec<_> = broker

@@ -62,7 +62,8 @@ pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
     let topics = &broker.metadata.topics;
     let rounds = &topics.order_layout_sync_tracker;
     let running = async {
-        let (mut roles, mut must_announce) = (broker.node.role.subscribe(), false);
+        let mut roles = broker.node.role.subscribe();
+        let mut must_announce = false;
         topics.announce_placement();
         loop {
             must_announce |= rounds.begin();

@@ -102,7 +102,8 @@ pub fn start(
 ) -> std::io::Result<runtime::thread::JoinHandle> {
     let runtime = runtime::task::current_thread_runtime()?;
     let client = broker.node.name_server_client();
-    let (registrar, name) = (broker.node.registrar.clone(), broker.node.name().to_owned());
+    let registrar = broker.node.registrar.clone();
+    let name = broker.node.name().to_owned();
     client.set_handler(move |_, request| on_min_broker_id_change(&registrar, &name, &request));
     let worker = NamesrvRegistrationWorker {
         broker: Arc::downgrade(broker),
@@ -471,8 +472,10 @@ impl NamesrvRegistrationWorker {
         let limit = broker.node.settings.election_timeout.duration();
         let mut waits = JoinSet::new();
         for (address, _) in self.servers.iter().filter(|(_, s)| s.is_registered()) {
-            let (client, address) = (self.client.clone(), address.to_string());
-            let (name, own) = (broker.node.name().to_owned(), broker.node.address());
+            let client = self.client.clone();
+            let address = address.to_string();
+            let name = broker.node.name().to_owned();
+            let own = broker.node.address();
             runtime::task::spawn_in(&mut waits, async move {
                 while master_at(&client, &address, &name, limit).await.as_ref() == Some(&own) {
                     tokio::time::sleep(SUCCESSOR_POLL_INTERVAL).await;
@@ -1078,7 +1081,8 @@ impl NamesrvRegistrationRequest {
         first: RegistrationVersionCheckMode,
     ) -> Result<NamesrvRegistrationResponse, NamesrvRegistrationError> {
         let connection = client.connection(address).await?;
-        let (mut is_known, mut next) = (false, 0);
+        let mut is_known = false;
+        let mut next = 0;
         if first != RegistrationVersionCheckMode::Tell {
             let response = call(client, address, self.version_query.clone(), timeout).await?;
             is_known = response.ext("changed") == Some("false");
@@ -1301,7 +1305,9 @@ mod tests {
             broker_permission: perm::READ,
         };
         assert!(registration.needs_frames());
-        let (mut next, mut after, mut names) = (0, None, Vec::new());
+        let mut next = 0;
+        let mut after = None;
+        let mut names = Vec::new();
         let mut versions = BTreeSet::new();
         while next < topics.len() {
             let (frame, end) = registration.frame(next);
@@ -1354,11 +1360,10 @@ mod tests {
 
     #[test]
     fn the_newest_word_of_a_master_counts_and_none_means_gone_but_nobody_to_ask_does_not() {
-        let (old, new) = (Instant::now(), Instant::now() + Duration::from_secs(1));
-        let (a, b) = (
-            master(Some("1:1"), Some("1:2")),
-            master(Some("2:1"), Some("2:2")),
-        );
+        let old = Instant::now();
+        let new = Instant::now() + Duration::from_secs(1);
+        let a = master(Some("1:1"), Some("1:2"));
+        let b = master(Some("2:1"), Some("2:2"));
         let none = master(None, None);
         let chosen = |words: Vec<(Instant, MasterAddress)>, before: &MasterAddress| {
             reported_master(words.into_iter(), before, "9:9")

@@ -60,7 +60,8 @@ async fn follow_roles(broker: &Arc<BrokerState>) {
 }
 
 async fn rebalance_after_elections(broker: &BrokerState) {
-    let (mut roles, mut term) = (broker.node.role.subscribe(), 0);
+    let mut roles = broker.node.role.subscribe();
+    let mut term = 0;
     loop {
         let elected = roles.wait_for(|role| role.role == ReplicaRole::Master && role.term != term);
         let Ok(new_term) = elected.await.map(|role| role.term) else {
@@ -106,7 +107,8 @@ async fn force_rebalance(broker: &BrokerState) {
 /// Whether a group can give up its queues without harm, other than getting again the messages that
 /// it has not committed.
 async fn may_rebalance(broker: &BrokerState, name: &str, group: &ConsumerGroup) -> bool {
-    let (clients, metadata) = (&broker.clients, &broker.metadata);
+    let clients = &broker.clients;
+    let metadata = &broker.metadata;
     let is_notified = broker.node.config().notify_consumer_ids_changed_enable
         && metadata
             .groups

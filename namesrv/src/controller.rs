@@ -65,10 +65,8 @@ impl ControllerServer {
                 "controllerDLegerPeers has fewer than three name servers: while one of them is down, no master can be elected"
             );
         }
-        let (settings, shared) = (
-            Arc::new(settings),
-            Arc::new(SharedControllerLeadershipState::new()),
-        );
+        let settings = Arc::new(settings);
+        let shared = Arc::new(SharedControllerLeadershipState::new());
         let failed = |reason: String| ControllerStartError {
             directory: settings.directory.clone(),
             reason,

@@ -328,7 +328,8 @@ impl NamesrvRequestProcessor {
         match &self.listener_exposure {
             NamesrvListenerAudience::Internal => None,
             NamesrvListenerAudience::External(listener) => {
-                let (state, listener) = (Arc::clone(&self.state), listener.clone());
+                let state = Arc::clone(&self.state);
+                let listener = listener.clone();
                 Some(Box::new(move |address: &str| {
                     let key = external_address_key(&listener, address);
                     state
@@ -489,10 +490,8 @@ impl NamesrvRequestProcessor {
         let theirs = command.json::<DataVersion>();
         let ours = {
             let routes = self.state.routes.read();
-            let (cluster, addr) = (
-                text(command, "clusterName").unwrap_or_default(),
-                text(command, "brokerAddr").unwrap_or_default(),
-            );
+            let cluster = text(command, "clusterName").unwrap_or_default();
+            let addr = text(command, "brokerAddr").unwrap_or_default();
             routes.data_version(cluster, addr)
         };
         let changed = !theirs.is_ok_and(|theirs| ours == Some(theirs));
@@ -507,10 +506,8 @@ impl NamesrvRequestProcessor {
     }
 
     fn member_group(&self, command: &RemotingCommand) -> RemotingCommand {
-        let (cluster, name) = (
-            text(command, "clusterName").unwrap_or_default(),
-            text(command, "brokerName").unwrap_or_default(),
-        );
+        let cluster = text(command, "clusterName").unwrap_or_default();
+        let name = text(command, "brokerName").unwrap_or_default();
         let group = BrokerMemberGroup {
             broker_addrs: self.state.routes.read().broker_member_group(name),
             broker_name: name.to_owned(),
@@ -580,10 +577,8 @@ impl NamesrvRequestProcessor {
     }
 
     fn get_kv(&self, command: &RemotingCommand) -> RemotingCommand {
-        let (namespace, key) = (
-            text(command, "namespace").unwrap_or_default(),
-            text(command, "key").unwrap_or_default(),
-        );
+        let namespace = text(command, "namespace").unwrap_or_default();
+        let key = text(command, "key").unwrap_or_default();
         match self.state.kv.read().get(namespace, key) {
             Some(value) => success().with_ext("value", value),
             None => RemotingCommand::error(
@@ -647,7 +642,8 @@ impl NamesrvRequestProcessor {
                 "too many requests are waiting to write a file; try again later",
             ));
         };
-        let (state, connection) = (self.state.clone(), connection.clone());
+        let state = self.state.clone();
+        let connection = connection.clone();
         let request = OwnedRequestCorrelationFields {
             opaque: command.opaque,
             serialize_type: command.serialize_type,

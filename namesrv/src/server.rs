@@ -140,7 +140,8 @@ impl NameServer {
             tracing::warn!("{warning}");
         }
         let tls = TlsContext::for_server(settings)?;
-        let (http_port, http_port_by_default) = (config.http_port, config.http_port_by_default);
+        let http_port = config.http_port;
+        let http_port_by_default = config.http_port_by_default;
         let defaults = ServerConfig::default();
         let server = ServerConfig {
             memory: memory::cgroup::memory_limit().map_or(defaults.memory, MemoryBudget::within),

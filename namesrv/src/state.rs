@@ -355,7 +355,8 @@ mod tests {
     #[test]
     fn a_full_queue_keeps_no_dead_broker_in_the_routes() {
         let (state, mut waiting, _directory) = state();
-        let (first, second) = (register(&state, "a"), register(&state, "b"));
+        let first = register(&state, "a");
+        let second = register(&state, "b");
         assert!(state.ready().is_ok());
         state.connection_closed(first.id());
         state.connection_closed(second.id());

@@ -312,7 +312,9 @@ impl FakeKube {
         state
             .no_pods
             .retain(|_, why| why != bad_changes::OVER_QUOTA);
-        let (mut wanted, mut away, mut keep) = (0, 0, BTreeSet::new());
+        let mut wanted = 0;
+        let mut away = 0;
+        let mut keep = BTreeSet::new();
         for (key, mut set) in sets {
             let is_seen = set["status"]["observedGeneration"] == set["metadata"]["generation"];
             let revision = match set["status"]["updateRevision"].as_str() {
@@ -414,11 +416,9 @@ impl FakeKube {
             .iter()
             .position(|s| *s == "namespaces")
             .expect("only namespaced calls are made");
-        let (plural, name, sub) = (
-            segments[at + 2],
-            segments.get(at + 3).copied(),
-            segments.get(at + 4).copied(),
-        );
+        let plural = segments[at + 2];
+        let name = segments.get(at + 3).copied();
+        let sub = segments.get(at + 4).copied();
         // The objects of other namespaces have plurals such as `billing/secrets`.
         let qualified = format!("{}/{plural}", segments[at + 1]);
         let is_elsewhere = segments[at + 1] != NAMESPACE && plural != "events";
@@ -1027,7 +1027,8 @@ impl FakeKubeState {
             .map(|(_, object)| object)
             .collect();
         // `json!` would copy the items.
-        let (version, items) = (self.last_number, serde_json::to_string(&items).unwrap());
+        let version = self.last_number;
+        let items = serde_json::to_string(&items).unwrap();
         let list = format!(
             r#"{{"apiVersion":"v1","kind":"List","metadata":{{"resourceVersion":"{version}"}},"items":{items}}}"#
         );
@@ -1189,8 +1190,9 @@ impl ClusterAdmin for FakeKube {
             return BTreeMap::new();
         }
         let state = self.state();
-        let (with_inventory, with_users, unread) =
-            (request.inventory, request.users, request.unread);
+        let with_inventory = request.inventory;
+        let with_users = request.users;
+        let unread = request.unread;
         let with_readers = request.readers;
         let targets = request
             .name_servers

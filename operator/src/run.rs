@@ -125,7 +125,8 @@ async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
         futures::future::join3(clusters, declared, backups).await;
         metrics.set_leader(false);
     };
-    let (namespace, lease) = (&args.pod_namespace, &args.lease_name);
+    let namespace = &args.pod_namespace;
+    let lease = &args.lease_name;
     let candidate = || LeaderElector::new(client.clone(), namespace, lease, &args.pod_name);
     // After a lost Lease this replica is a candidate again. Perhaps only the API server was slow.
     while candidate().lead(shutdown.clone(), &work).await {

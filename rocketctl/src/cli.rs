@@ -215,7 +215,8 @@ fn run_arguments(args: &[OsString]) -> ExitCode {
         Ok(cli) => cli,
         Err(e) => return explain(&e),
     };
-    let (global, needs_brokers) = (cli.global.clone(), cli.command.needs_registered_brokers());
+    let global = cli.global.clone();
+    let needs_brokers = cli.command.needs_registered_brokers();
     let result = run(cli).map_err(|error| {
         let is_unanswered = error
             .chain()

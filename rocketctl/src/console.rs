@@ -178,7 +178,8 @@ mod tests {
     #[test]
     fn a_second_console_takes_another_port() {
         let open = || ConsoleServer::open_any(console::ConsoleSettings::default()).unwrap();
-        let (first, second) = (open(), open());
+        let first = open();
+        let second = open();
         assert_ne!(first.address(), second.address());
         let taken = ConsoleServer::open(second.address(), console::ConsoleSettings::default());
         assert!(taken.is_err());

@@ -334,7 +334,8 @@ fn add(spec: &mut Map<String, Value>, part: &str, field: &str, value: Option<Val
 
 /// Adds what `Broker` and `NameService` have in common.
 fn add_common(spec: &mut Map<String, Value>, part: &str, object: &Value, lost: &mut Vec<String>) {
-    let (old, kind) = (&object["spec"], object["kind"].as_str().unwrap_or_default());
+    let old = &object["spec"];
+    let kind = object["kind"].as_str().unwrap_or_default();
     let about = format!("{kind} {}", name_of(object));
     add(spec, part, "resources", Some(old["resources"].clone()));
     add(spec, part, "pod", Some(pod_settings(old).into()));
@@ -367,7 +368,8 @@ fn convert_broker(
     name_service: Option<&Value>,
     objects: &[Value],
 ) -> ConvertedRocketClusterManifest {
-    let (name, spec) = (name_of(broker), &broker["spec"]);
+    let name = name_of(broker);
+    let spec = &broker["spec"];
     let mut old = LegacyClusterToConvert {
         name: name.to_owned(),
         broker_group_count: number(&spec["size"]).max(1),
@@ -441,7 +443,8 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedRocketClusterMani
         name: name_of(first).to_owned(),
         ..LegacyClusterToConvert::default()
     };
-    let (mut names, mut cluster_name) = (BTreeSet::new(), None);
+    let mut names = BTreeSet::new();
+    let mut cluster_name = None;
     for set in brokers {
         let replicas = set["spec"]["replicas"].as_i64().unwrap_or(1);
         let files = files_of(
@@ -629,7 +632,8 @@ mod tests {
             .replace("replicas: 2", "replicas: 1")
             .replace("brokerId=0", "brokerClusterName=shop\n      aclEnable=true");
         let ConvertedRocketClusterManifest { cluster, warnings } = converted(&text);
-        let (spec, all) = (&cluster["spec"], warnings.join("\n"));
+        let spec = &cluster["spec"];
+        let all = warnings.join("\n");
         assert_eq!(spec["clusterName"], "shop");
         assert_eq!(spec["broker"]["names"], json!(["orders"]));
         assert_eq!(spec["broker"]["config"].get("aclEnable"), None);

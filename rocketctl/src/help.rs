@@ -78,7 +78,8 @@ pub(crate) const FIRST_STEPS: &[&str] = &[
 /// Adds groups and examples to the root command.
 pub(crate) fn decorate(root: Command) -> Command {
     let styles = root.get_styles();
-    let (header, literal) = (*styles.get_header(), *styles.get_literal());
+    let header = *styles.get_header();
+    let literal = *styles.get_literal();
     let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
     for (heading, names) in GROUPS {
         template += &format!("\n{header}{heading}:{header:#}\n");
@@ -86,7 +87,8 @@ pub(crate) fn decorate(root: Command) -> Command {
             .split(' ')
             .filter_map(|name| root.find_subcommand(name))
         {
-            let (name, about) = (command.get_name(), command.get_about().unwrap_or_default());
+            let name = command.get_name();
+            let about = command.get_about().unwrap_or_default();
             template += &format!("  {literal}{name:<16}{literal:#}{about}\n");
         }
     }

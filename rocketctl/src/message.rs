@@ -350,7 +350,8 @@ impl CliProducer<'_> {
         properties: &[u8],
         body: &[u8],
     ) -> Result<(MessageQueue, SendResult)> {
-        let (admin, group) = (&self.admin, &self.args.group);
+        let admin = &self.admin;
+        let group = &self.args.group;
         let mut failure = anyhow::anyhow!("nothing was sent");
         let (start, most) = match &self.pinned_queue {
             Some(pinned) => {
@@ -407,7 +408,8 @@ pub(crate) fn allocate<'a>(
     let Some(index) = members.iter().position(|m| m == me) else {
         return &[];
     };
-    let (each, rest) = (queues.len() / members.len(), queues.len() % members.len());
+    let each = queues.len() / members.len();
+    let rest = queues.len() % members.len();
     let start = index * each + index.min(rest);
     &queues[start..start + each + usize::from(index < rest)]
 }
@@ -957,7 +959,8 @@ mod tests {
     #[test]
     fn only_a_refusal_by_permission_ends_a_consumer() {
         let refusal = |code| {
-            let (address, remark) = ("b:1".to_owned(), "no".to_owned());
+            let address = "b:1".to_owned();
+            let remark = "no".to_owned();
             anyhow::Error::from(AdminError::Refused {
                 address,
                 code,

@@ -111,7 +111,8 @@ fn shutdown(args: &[OsString]) -> Result<()> {
         }
         _ => bail!("usage: mqshutdown namesrv | broker | controller"),
     };
-    let (mut stopped, mut supervised) = (0, 0);
+    let mut stopped = 0;
+    let mut supervised = 0;
     for entry in std::fs::read_dir("/proc")
         .context("cannot list processes; this needs /proc")?
         .flatten()

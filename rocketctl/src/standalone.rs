@@ -77,7 +77,8 @@ pub(crate) struct StandaloneArgs {
 
 /// The broker checks the type.
 fn topic(text: &str) -> Result<(String, TopicConfigPatch)> {
-    let (mut name, mut patch) = (text, TopicConfigPatch::default());
+    let mut name = text;
+    let mut patch = TopicConfigPatch::default();
     if let Some((before, kind)) = text.split_once(':') {
         name = before;
         patch.attributes = BTreeMap::from([(MESSAGE_TYPE.to_owned(), kind.to_owned())]);
@@ -207,7 +208,8 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
 
     let announce = async {
         create_topics_and_groups(args, &broker).await?;
-        let (node, console_port) = (&broker.state.node, console.address().port());
+        let node = &broker.state.node;
+        let console_port = console.address().port();
         let config = node.config();
         console.spawn(config.namesrv_addr.clone())?;
         ports.is_ready.store(true, Ordering::Release);
@@ -333,7 +335,8 @@ mod tests {
     #[test]
     fn each_host_is_told_its_own_way_to_the_broker() {
         let ports = AdvertisedAddressByClientHost::default();
-        let (gateway, neighbour) = ([172, 17, 0, 1].into(), [172, 17, 0, 3].into());
+        let gateway = [172, 17, 0, 1].into();
+        let neighbour = [172, 17, 0, 3].into();
         probe(&ports, gateway, "localhost:32768");
         probe(&ports, gateway, "localhost:32769");
         assert_eq!(ports.broker_address(gateway).unwrap(), "localhost:32769");

@@ -503,11 +503,9 @@ fn commands_of_mqadmin_work_on_a_local_cluster() {
         |line: &str| f.ok(&[&["mqadmin"], &*line.split(' ').collect::<Vec<_>>()].concat());
     let json = |line: &str| -> Value { serde_json::from_str(&mqadmin(line)).unwrap() };
     let cluster = json("clusterList -o json");
-    let (name, broker, address) = (
-        &cluster[0]["clusterName"],
-        &cluster[0]["brokerName"],
-        &cluster[0]["address"],
-    );
+    let name = &cluster[0]["clusterName"];
+    let broker = &cluster[0]["brokerName"];
+    let address = &cluster[0]["address"];
     let [name, broker, address] = [name, broker, address].map(|value| value.as_str().unwrap());
 
     assert!(

@@ -59,7 +59,8 @@ impl Drop for Project {
 
 /// `rocketctl` in a new container of this network.
 fn client(network: &str, name_servers: &str, line: &str) -> Command {
-    let (name, image) = (unique_name(), image("rocketctl"));
+    let name = unique_name();
+    let image = image("rocketctl");
     docker(&format!(
         "run --rm --name {name} --network {network} {image} {line} -n {name_servers}"
     ))

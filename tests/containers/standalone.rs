@@ -47,7 +47,8 @@ fn with_random_ports_it_serves_the_host_and_commands_in_the_container() {
 
 #[test]
 fn with_fixed_ports_and_a_volume_it_keeps_messages_for_the_next_container() {
-    let (ports, volume) = (free_ports(2), unique_name());
+    let ports = free_ports(2);
+    let volume = unique_name();
     let options = format!(
         "-p {}:9876 -p {}:10911 -v {volume}:/data",
         ports[0], ports[1]

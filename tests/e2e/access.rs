@@ -26,7 +26,8 @@ const MESSAGES: u32 = 200;
 pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "multi-master", json!({}));
     demo["spec"]["security"] = json!({"tls": {"mode": "Permissive"}});
-    let (pod, service) = ("demo-broker-1-0", "demo-broker-1-0-inside");
+    let pod = "demo-broker-1-0";
+    let service = "demo-broker-1-0-inside";
     let host = format!("{service}.{}.svc", space.name);
     let broker = json!({"pod": pod, "host": host, "annotations": {"example.org/host": "{host}"}});
     demo["spec"]["listeners"] = json!([
@@ -77,10 +78,8 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> 
         connects_with_tls: true,
         ..TlsSettings::default()
     };
-    let (admin, plain) = (
-        connect(Some(TlsContext::for_client(settings)?)),
-        connect(None),
-    );
+    let admin = connect(Some(TlsContext::for_client(settings)?));
+    let plain = connect(None);
     let brokers = status.brokers.iter();
     let expected = Vec::from_iter(brokers.filter_map(|row| row.listener_addresses.get("outside")));
     wait_until("a route with both brokers", async || {
@@ -129,7 +128,8 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> 
         clients.exchange_plain_grpc(&inside.1, "grpc-inside", MESSAGES),
         clients.exchange_plain_grpc(&outside.1, "grpc-outside", 1),
     );
-    let (from_outside, from_inside) = (from_outside?, from_inside?);
+    let from_outside = from_outside?;
+    let from_inside = from_inside?;
     ensure!([from_outside.acked, from_inside.acked] == [u64::from(MESSAGES); 2]);
     check_routes(&status.brokers, "outside", &from_outside, |port| port - 1)?;
     check_routes(&status.brokers, "inside", &from_inside, |_| 8081)?;
@@ -189,10 +189,8 @@ pub(crate) async fn volumes_grow_under_load(space: TestNamespace) -> Result<()> 
         };
         Ok(claims.into_iter().map(row).collect())
     };
-    let (before, pods) = (
-        claims().await?,
-        pod_incarnations(&space.pods("demo", "broker").await?),
-    );
+    let before = claims().await?;
+    let pods = pod_incarnations(&space.pods("demo", "broker").await?);
     let size = |size: &str| json!({"spec": {"broker": {"storage": {"size": size}}}});
     space.patch("demo", &size("2Gi")).await?;
     wait_until("all volumes to have 2Gi", async || {

@@ -21,7 +21,8 @@ const MAX_STOP: Duration = Duration::from_secs(50);
 /// A server for S3 with the bucket `backups`, and a Secret that leads to it.
 pub(crate) fn s3(space: &TestNamespace) -> Value {
     let image = format!("{}/clients:dev", space.world.repository);
-    let (key, secret) = ("AKIAIOSFODNN7EXAMPLE", "a secret of this test");
+    let key = "AKIAIOSFODNN7EXAMPLE";
+    let secret = "a secret of this test";
     let command = [
         "/versitygw",
         "--port",
@@ -91,7 +92,8 @@ async fn send(broker: &str, bodies: &[&str]) -> Result<()> {
 
 /// What the consumers of a restored cluster get next.
 async fn unread(space: &TestNamespace, cluster: &str) -> Result<String> {
-    let (admin, broker) = (admin(), master(space, cluster).await?);
+    let admin = admin();
+    let broker = master(space, cluster).await?;
     let offset = admin.consumer_offset(&broker, GROUP, TOPIC, 0).await?;
     let (messages, _) = admin
         .pull(&broker, TOPIC, 0, offset.unwrap_or(0), 32)
@@ -120,7 +122,8 @@ async fn begin_with_backups(
     space.apply(&s3(&space)).await?;
     space.apply(&old).await?;
     space.wait_ready("old").await?;
-    let (admin, broker) = (admin(), master(&space, "old").await?);
+    let admin = admin();
+    let broker = master(&space, "old").await?;
     admin
         .create_topic(&broker, &TopicConfig::new(TOPIC, 1, 6))
         .await?;

@@ -145,7 +145,8 @@ pub(crate) async fn a_deleted_stateful_set_keeps_its_volumes(space: TestNamespac
         })
         .await
     };
-    let (before, pod) = (uids().await?, space.get::<Pod>(POD).await?.uid());
+    let before = uids().await?;
+    let pod = space.get::<Pod>(POD).await?.uid();
     ensure!(before.len() == 2, "{before:?}");
     space
         .kubectl(&["delete", "statefulset", "demo-broker-0"])

@@ -24,7 +24,8 @@ pub(crate) fn needs_helm4(_: &TestEnvironment) -> Option<String> {
 
 /// `--wait` ends only when the pods have the change, and fails for one that cannot become ready.
 pub(crate) async fn helm_waits_for_a_cluster(space: TestNamespace) -> Result<()> {
-    let (helm, chart) = (env::var(HELM4)?, tempfile::tempdir()?);
+    let helm = env::var(HELM4)?;
+    let chart = tempfile::tempdir()?;
     let description = "{apiVersion: v2, name: application, version: 1.0.0}";
     fs::write(chart.path().join("Chart.yaml"), description)?;
     fs::create_dir(chart.path().join("templates"))?;

@@ -427,10 +427,8 @@ impl TestNamespace {
 
     /// Runs `kubectl wait` for a condition of a RocketCluster, such as `Available=false`.
     pub(crate) async fn kubectl_wait(&self, name: &str, condition: &str) -> Result<()> {
-        let (object, condition) = (
-            format!("rocketcluster/{name}"),
-            format!("--for=condition={condition}"),
-        );
+        let object = format!("rocketcluster/{name}");
+        let condition = format!("--for=condition={condition}");
         let timeout = format!("--timeout={}s", crate::SCENARIO_TIMEOUT.as_secs());
         self.kubectl(&["wait", &object, &condition, &timeout])
             .await

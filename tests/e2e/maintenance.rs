@@ -41,7 +41,8 @@ fn cluster_of(pod: &str) -> &str {
 pub(crate) async fn a_new_operator_updates_one_cluster_after_the_other(
     space: TestNamespace,
 ) -> Result<()> {
-    let (world, names) = (space.world.clone(), ["a", "b", "c", "d", "e"]);
+    let world = space.world.clone();
+    let names = ["a", "b", "c", "d", "e"];
     for name in names {
         let mut manifest = cluster(name, "single-master", json!({}));
         if name == "e" {

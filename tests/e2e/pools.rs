@@ -27,10 +27,8 @@ async fn second_class(space: &TestNamespace) -> Result<String> {
             .contains_key("storageclass.kubernetes.io/is-default-class")
     };
     let default = classes.find(is_default).context("no default class")?;
-    let (name, mut copy) = (
-        format!("{}-{}", default.name_any(), space.name),
-        json!(default),
-    );
+    let name = format!("{}-{}", default.name_any(), space.name);
+    let mut copy = json!(default);
     copy["metadata"] = json!({"name": name});
     space.apply(&copy).await?;
     Ok(name)

@@ -310,7 +310,8 @@ pub(crate) async fn a_copy_is_made_anew_on_request(space: TestNamespace) -> Resu
         let claim = space.get::<PersistentVolumeClaim>(&name).await?;
         Ok(claim.uid())
     };
-    let (master, slave) = ("demo-broker-0-0", "demo-broker-0-1");
+    let master = "demo-broker-0-0";
+    let slave = "demo-broker-0-1";
     let before = (claim(master).await?, claim(slave).await?);
     let ask = format!("{REBUILD}=true");
     space.kubectl(&["annotate", "pod", master, &ask]).await?;

@@ -103,10 +103,8 @@ pub(crate) async fn a_bad_change_undoes_itself(space: TestNamespace) -> Result<(
         .start_traffic(JAVA[1], NAMESRV, "changes", RATE)
         .await?;
     let servers = async || -> Result<_> {
-        let (brokers, name_servers) = (
-            space.pods("demo", "broker").await?,
-            space.pods("demo", "namesrv").await?,
-        );
+        let brokers = space.pods("demo", "broker").await?;
+        let name_servers = space.pods("demo", "namesrv").await?;
         Ok((pod_incarnations(&brokers), pod_incarnations(&name_servers)))
     };
     let before = servers().await?;

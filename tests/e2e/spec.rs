@@ -114,7 +114,8 @@ pub(crate) async fn features_survive_losing_their_fields(space: TestNamespace) -
             "metadata": {"name": "demo"}, "spec": features});
         demo["spec"]["mode"] = json!("2m-2s-sync");
         demo["spec"]["paused"] = json!(true);
-        let (manager, demo) = (PatchParams::apply("chart"), Patch::Apply(demo));
+        let manager = PatchParams::apply("chart");
+        let demo = Patch::Apply(demo);
         api.patch("demo", &manager, &demo).await
     };
     apply(json!({

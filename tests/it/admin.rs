@@ -38,7 +38,8 @@ async fn send(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn topics_groups_and_messages_are_administered() {
     let rig = TestCluster::start().await;
-    let (admin, broker) = (&rig.admin, &rig.broker_address());
+    let admin = &rig.admin;
+    let broker = &rig.broker_address();
 
     admin
         .create_topic(broker, &TopicConfig::new("Orders", 2, 6))
@@ -197,7 +198,8 @@ async fn topics_groups_and_messages_are_administered() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn configuration_and_permissions_are_administered() {
     let rig = TestCluster::start().await;
-    let (admin, broker) = (&rig.admin, &rig.broker_address());
+    let admin = &rig.admin;
+    let broker = &rig.broker_address();
     let name_server = rig.name_server.address().to_string();
 
     let info = admin.broker_runtime_info(broker).await.unwrap();

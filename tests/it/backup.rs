@@ -39,7 +39,8 @@ async fn consumers_of_a_restored_broker_continue_where_they_were_at_that_time() 
         config.flush_consumer_offset_interval = 1;
     })
     .await;
-    let (admin, address) = (&rig.admin, rig.broker_address());
+    let admin = &rig.admin;
+    let address = rig.broker_address();
     let root = rig.broker.state.node.settings.store_root.clone();
     let topic = TopicConfig::new(TOPIC, 1, 6);
     admin.create_topic(&address, &topic).await.unwrap();

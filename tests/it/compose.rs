@@ -63,7 +63,8 @@ fn plain(text: &str) -> String {
 
 /// The mounts of a service: local file → path in the container, and volume → path.
 fn mounts(service: &BTreeMap<String, Value>) -> (BTreeMap<String, PathBuf>, Vec<(String, String)>) {
-    let (mut files, mut volumes) = (BTreeMap::new(), Vec::new());
+    let mut files = BTreeMap::new();
+    let mut volumes = Vec::new();
     for mount in strings(service.get("volumes")) {
         let parts: Vec<&str> = mount.split(':').collect();
         match parts.as_slice() {
@@ -121,8 +122,9 @@ fn every_volume_is_declared_and_every_address_is_unique() {
         .unwrap()
         .to_owned();
     let services = services(&compose);
-    let (mut used, mut addresses, mut published) =
-        (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut used = BTreeSet::new();
+    let mut addresses = BTreeSet::new();
+    let mut published = BTreeSet::new();
     for (name, service) in &services {
         for (volume, _) in mounts(service).1 {
             assert!(used.insert(volume.clone()), "{volume} is used twice");

@@ -55,7 +55,8 @@ impl ConsoleClient {
     /// Returns the status and everything else of the response.
     async fn request(&self, first: &str, headers: &str, body: &str) -> (u16, String) {
         let mut stream = TcpStream::connect(self.0).await.unwrap();
-        let (host, length) = (self.0, body.len());
+        let host = self.0;
+        let length = body.len();
         let host = if headers.contains("host: ") {
             String::new()
         } else {
@@ -484,7 +485,8 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
         let token = page.split("name=\"token\" value=\"").nth(1).unwrap();
         token.split('"').next().unwrap().to_owned()
     };
-    let (own, other) = (token_of(&cookies[0]).await, token_of(&cookies[1]).await);
+    let own = token_of(&cookies[0]).await;
+    let other = token_of(&cookies[1]).await;
     let headers = format!(
         "content-type: application/x-www-form-urlencoded\r\n{}",
         cookies[0]
@@ -612,7 +614,8 @@ async fn join(rig: &TestCluster, group: &str, topic: &str) -> RecordingClient {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_that_has_failed_is_not_shown_as_consumed() {
     let rig = TestCluster::start().await;
-    let (admin, broker) = (&rig.admin, rig.broker_address());
+    let admin = &rig.admin;
+    let broker = rig.broker_address();
     let client = join(&rig, "billing", "orders").await;
     client.create_topic("orders", 1).await;
     for id in ["A0", "A1", "A2", "A3"] {
@@ -705,7 +708,8 @@ async fn a_message_that_has_failed_is_not_shown_as_consumed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_group_that_is_slower_than_its_producers_is_called_slow() {
     let rig = TestCluster::start().await;
-    let (admin, broker) = (&rig.admin, rig.broker_address());
+    let admin = &rig.admin;
+    let broker = rig.broker_address();
     let members = [
         join(&rig, "half", "orders").await,
         join(&rig, "quick", "orders").await,
@@ -775,7 +779,8 @@ async fn decided_transactions_are_not_pending() {
         let properties = format!("UNIQ_KEY\x01{id}\x02TRAN_MSG\x01true\x02PGROUP\x01shop\x02");
         client.produce("orders", 0, id, &properties).await;
     }
-    let (broker, half) = (rig.broker_address(), "RMQ_SYS_TRANS_HALF_TOPIC");
+    let broker = rig.broker_address();
+    let half = "RMQ_SYS_TRANS_HALF_TOPIC";
     let last = eventually("the half messages", async || {
         let (mut found, _) = rig.admin.pull(&broker, half, 0, 2, 1).await.ok()?;
         found.pop()

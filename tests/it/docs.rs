@@ -16,10 +16,8 @@ use crate::layers::source::read_crate;
 pub(crate) fn assert_section(page: &str, name: &str, expected: &str) {
     let path = PathBuf::from("..").join(page);
     let text = fs::read_to_string(&path).unwrap();
-    let (begin, end) = (
-        format!("<!-- {name}: begin -->\n"),
-        format!("<!-- {name}: end -->"),
-    );
+    let begin = format!("<!-- {name}: begin -->\n");
+    let end = format!("<!-- {name}: end -->");
     let from = text
         .find(&begin)
         .unwrap_or_else(|| panic!("{page} has no mark {begin}"))

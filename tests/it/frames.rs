@@ -190,7 +190,8 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
     let name_server = rig.name_server.address().to_string();
     let mut all = exchanges();
     all.sort_by_key(|exchange| replay_order(exchange.code));
-    let (mut compared, mut wrong) = (0, Vec::new());
+    let mut compared = 0;
+    let mut wrong = Vec::new();
     for exchange in &all {
         let address = if exchange.to_name_server {
             &name_server

@@ -12,7 +12,8 @@ use serde_json::json;
 /// Creates the parent `chat` and its group `agents`, and so many messages in lite topics.
 async fn start(messages: &[(&str, i64)]) -> TestCluster {
     let rig = TestCluster::start().await;
-    let (admin, broker) = (&rig.admin, rig.broker_address());
+    let admin = &rig.admin;
+    let broker = rig.broker_address();
     let attributes = Some("+message.type=LITE,+lite.topic.expiration=90");
     let topic = TopicConfig::new("chat", 1, 6);
     let created = admin.change_topic(&broker, &topic, attributes).await;
@@ -51,7 +52,8 @@ async fn subscribe(rig: &TestCluster, name: &str, offset: Option<i64>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_lags_in_its_own_lite_topics_and_the_others_keep_a_broker_too() {
     let rig = start(&[("few", 2), ("many", 5), ("done", 1), ("unclaimed", 7)]).await;
-    let (admin, broker) = (&rig.admin, &*rig.broker_address());
+    let admin = &rig.admin;
+    let broker = &*rig.broker_address();
     subscribe(&rig, "few", None).await;
     subscribe(&rig, "many", Some(1)).await;
     subscribe(&rig, "done", Some(1)).await;
@@ -90,7 +92,8 @@ async fn a_group_lags_in_its_own_lite_topics_and_the_others_keep_a_broker_too() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn parents_and_clients_are_described_and_other_names_refused() {
     let rig = start(&[("a", 1), ("b", 1)]).await;
-    let (admin, broker) = (&rig.admin, &*rig.broker_address());
+    let admin = &rig.admin;
+    let broker = &*rig.broker_address();
     subscribe(&rig, "a", None).await;
     subscribe(&rig, "later", None).await;
 
@@ -154,8 +157,10 @@ async fn a_lite_topic_has_a_queue_only_in_a_parent_whose_brokers_are_all_known()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copied_group_stays_bound_to_its_parent() {
-    let (from, to) = (start(&[]).await, TestCluster::start().await);
-    let (source, target) = (from.broker_address(), to.broker_address());
+    let from = start(&[]).await;
+    let to = TestCluster::start().await;
+    let source = from.broker_address();
+    let target = to.broker_address();
     let groups = ["agents".to_owned()].into();
     let copied = to.admin.copy_subscription_groups(&source, &target, &groups);
     copied.await.unwrap();

@@ -202,9 +202,11 @@ fn the_page_about_health_lists_every_finding() {
         String::from("| Reason | Severity | Message | Remedy | Alert |\n|---|---|---|---|---|\n");
     for reason in health::Reason::ALL {
         let texts = reason.description();
-        let (severity, message) = (texts.severity, texts.template.replace("{}", "…"));
+        let severity = texts.severity;
+        let message = texts.template.replace("{}", "…");
         let link = |alert: &str| format!("[{alert}](monitoring.md#{})", alert.to_lowercase());
-        let (remedy, alert) = (texts.remedy, texts.alert.map(link).unwrap_or_default());
+        let remedy = texts.remedy;
+        let alert = texts.alert.map(link).unwrap_or_default();
         let _ = writeln!(
             table,
             "| `{reason:?}` | {severity:?} | {message} | {remedy} | {alert} |"
@@ -216,8 +218,10 @@ fn the_page_about_health_lists_every_finding() {
 #[test]
 fn each_alert_has_a_section_that_says_what_to_do_and_a_test() {
     let alerts = alerts();
-    let (page, tests) = (file("docs/monitoring.md"), file("tests/alerts/alerts.yaml"));
-    let (mut alert_names, mut runbooks) = (Vec::new(), Vec::new());
+    let page = file("docs/monitoring.md");
+    let tests = file("tests/alerts/alerts.yaml");
+    let mut alert_names = Vec::new();
+    let mut runbooks = Vec::new();
     texts("alert", &alerts, &mut alert_names);
     texts("runbook", &alerts, &mut runbooks);
     assert_eq!(alert_names.len(), runbooks.len());

@@ -29,7 +29,8 @@ use serde_json::json;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_send_check_fails_unless_a_message_is_acknowledged_and_read() {
     let rig = TestCluster::start().await;
-    let (admin, master) = (RemotingClusterAdmin::default(), rig.broker_address());
+    let admin = RemotingClusterAdmin::default();
+    let master = rig.broker_address();
     for _ in 0..2 {
         admin.check_send(&master, "broker-a").await.unwrap();
     }
@@ -191,10 +192,8 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
     let second = Broker::start(BrokerSettings::new(config).unwrap())
         .await
         .unwrap();
-    let (from, to) = (
-        rig.broker_address(),
-        second.state.node.listen_address().to_string(),
-    );
+    let from = rig.broker_address();
+    let to = second.state.node.listen_address().to_string();
     let admin = harness::admin_client("");
     let topic = TopicConfig::new("orders", 3, 6);
     admin.create_topic(&from, &topic).await.unwrap();
@@ -295,11 +294,10 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
 async fn topics_and_groups_are_changed_in_batches_and_versions_tell_of_it() {
     use operator_core::api::{RocketConsumerGroup, RocketTopic};
     let rig = TestCluster::start().await;
-    let (address, brokers) = (rig.broker_address(), RemotingMetadataAdmin::default());
-    let (topic, group) = (
-        MetadataResourceKind::Topic,
-        MetadataResourceKind::ConsumerGroup,
-    );
+    let address = rig.broker_address();
+    let brokers = RemotingMetadataAdmin::default();
+    let topic = MetadataResourceKind::Topic;
+    let group = MetadataResourceKind::ConsumerGroup;
     // Few names are read one by one, and many with the whole table.
     for (kind, count, mut spec) in [
         (
@@ -348,7 +346,8 @@ async fn topics_and_groups_are_changed_in_batches_and_versions_tell_of_it() {
             plan(kind, &declared, &[group], &[].into()).changes
         };
         let version = async || brokers.version(&address, kind).await.unwrap().unwrap();
-        let (before, batch) = (version().await, changes().await);
+        let before = version().await;
+        let batch = changes().await;
         assert_eq!((batch.len(), version().await), (count, before));
         brokers.change(&address, &batch).await.unwrap();
         assert_eq!(changes().await, []);

@@ -129,7 +129,8 @@ impl MasterSlavePair {
             self.slave.state.metadata.topics.get(TOPIC).is_some()
         })
         .await;
-        let (one, other) = (log(&self.master), log(&self.slave));
+        let one = log(&self.master);
+        let other = log(&self.slave);
         assert!(one == other, "the logs differ");
         self.slave
             .state
@@ -207,8 +208,10 @@ impl LoadGenerator {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::<Mutex<AckedMessages>>::default();
         let task = |sender: usize| {
-            let (stop, acknowledged) = (Arc::clone(&stop), Arc::clone(&acknowledged));
-            let (client, address) = (pair.client.clone(), pair.master.state.node.address());
+            let stop = Arc::clone(&stop);
+            let acknowledged = Arc::clone(&acknowledged);
+            let client = pair.client.clone();
+            let address = pair.master.state.node.address();
             runtime::task::spawn(async move {
                 let mut codes = BTreeMap::new();
                 for n in 0.. {
@@ -311,7 +314,8 @@ async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_
     pair.stream
         .set(Direction::ToServer, NetworkFaults { hold: true, ..long });
     let sends = (0..64).map(|n| {
-        let (client, address) = (pair.client.clone(), pair.master.state.node.address());
+        let client = pair.client.clone();
+        let address = pair.master.state.node.address();
         runtime::task::spawn(async move { send(&client, &address, &format!("long-{n}")).await })
     });
     let sends: Vec<_> = sends.collect();

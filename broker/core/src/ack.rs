@@ -296,7 +296,8 @@ impl SendResponseEncoder {
         }
         ids.clear();
         self.push_id(ids, response.phy_offset);
-        let (mut transaction_id, mut recall_handle) = (None, None);
+        let mut transaction_id = None;
+        let mut recall_handle = None;
         match &response.payload {
             SendAckPayload::Message => {}
             SendAckPayload::Batch(more) => {
@@ -463,11 +464,9 @@ impl PendingSendAckTable {
         if SendAckLevel::REPLICATED.contains(&level) {
             self.has_waited_for_slave.store(true, Ordering::SeqCst);
         }
-        let (end, bytes, epoch) = (
-            ack.end_phy_offset,
-            ack.request_bytes,
-            ack.ack_epoch_at_append,
-        );
+        let end = ack.end_phy_offset;
+        let bytes = ack.request_bytes;
+        let epoch = ack.ack_epoch_at_append;
         let waiting = SendAckWithConnection { connection, ack };
         // This is counted first, because another thread may send the response at any time.
         self.in_flight_bytes
@@ -735,7 +734,8 @@ mod tests {
 
     #[test]
     fn a_slow_disk_holds_answers_back_but_not_for_ever() {
-        let (table, a) = (table(), connection());
+        let table = table();
+        let a = connection();
         let end = UNFLUSHED_WHEN_HELD + 1_000;
         let slow = marks(end + 5_000, 0);
         let reached = || SendAckLevel::Confirmed.reached(&slow, 0);
@@ -766,7 +766,9 @@ mod tests {
 
     #[test]
     fn answers_are_given_in_order_of_position_when_their_level_is_reached() {
-        let (table, a, b) = (table(), connection(), connection());
+        let table = table();
+        let a = connection();
+        let b = connection();
         for (who, opaque, end) in [(&a, 1, 200), (&b, 2, 100), (&a, 3, 300)] {
             assert!(
                 table
@@ -791,7 +793,8 @@ mod tests {
 
     #[test]
     fn a_position_reached_meanwhile_is_not_waited_for() {
-        let (table, a) = (table(), connection());
+        let table = table();
+        let a = connection();
         let back = table.wait(SendAckLevel::Confirmed, &a, answer(1, 200), || 200);
         assert_eq!(back.map(|a| a.opaque), Some(1));
         assert_eq!((table.waiting(), table.bytes_in_flight()), (0, 0));
@@ -801,7 +804,8 @@ mod tests {
     fn a_committed_send_succeeds_although_its_thread_comes_after_the_end_of_the_epoch() {
         use SendAckLevel::{Confirmed, Flushed, Written};
         const UNKNOWN: i32 = response_code::SYSTEM_ERROR;
-        let (table, a) = (table(), connection());
+        let table = table();
+        let a = connection();
         for (opaque, end) in [(1, 300), (2, 301)] {
             let back = table.wait(Confirmed, &a, answer(opaque, end), || 0);
             assert!(back.is_none());
@@ -831,7 +835,8 @@ mod tests {
 
     #[test]
     fn a_flush_that_takes_too_long_is_said_and_a_failed_log_fails_everybody() {
-        let (table, a) = (table(), connection());
+        let table = table();
+        let a = connection();
         assert!(
             table
                 .wait(SendAckLevel::Flushed, &a, answer(1, 200), || 0)
@@ -900,7 +905,8 @@ mod tests {
 
     #[test]
     fn a_replicated_answer_waits_for_slaves_and_with_sync_flush_for_the_disk_as_well() {
-        let (table, a) = (table(), connection());
+        let table = table();
+        let a = connection();
         for (opaque, level) in [
             (1, SendAckLevel::Replicated),
             (2, SendAckLevel::FlushedReplicated),

@@ -430,10 +430,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_large_file_is_written_again_only_after_a_pause_or_a_flush() {
         let directory = tempfile::tempdir().unwrap();
-        let (writer, path) = (
-            ConfigFileWriter::without_thread(),
-            directory.path().join("a"),
-        );
+        let writer = ConfigFileWriter::without_thread();
+        let path = directory.path().join("a");
         let save = |text: &'static str| {
             writer.save_later(path.clone(), || text.repeat(2 << 20));
             SharedConfigWriterState::write_next(&mut writer.shared.state.lock())

@@ -19,11 +19,9 @@ pub fn receipt_handle(bytes: &[u8]) {
 
 /// What a record of leases contains can be carried out, and is written in the same form again.
 pub fn leases(bytes: &[u8]) {
-    let (mut queue, mut writer, mut entries) = (
-        QueuePopLeases::default(),
-        PopLeaseRecordEncoder::default(),
-        Vec::new(),
-    );
+    let mut queue = QueuePopLeases::default();
+    let mut writer = PopLeaseRecordEncoder::default();
+    let mut entries = Vec::new();
     let whole = record::read(bytes, |entry| {
         match &entry {
             PopLeaseRecordEntry::Change {

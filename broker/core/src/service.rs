@@ -238,7 +238,8 @@ mod tests {
         signal: &Arc<ServiceWakeupSignal>,
         next: ServiceNextStepSchedule,
     ) -> mpsc::Receiver<&'static str> {
-        let (signal, (calls, received)) = (Arc::clone(signal), mpsc::channel());
+        let signal = Arc::clone(signal);
+        let (calls, received) = mpsc::channel();
         runner
             .start(RecordingService {
                 signal,
@@ -258,7 +259,8 @@ mod tests {
 
     #[test]
     fn a_wake_up_ends_a_wait_also_after_a_restart() {
-        let (runner, signal) = (threaded(), Arc::default());
+        let runner = threaded();
+        let signal = Arc::default();
         for next in [
             ServiceNextStepSchedule::Idle,
             ServiceNextStepSchedule::After(NEVER),
@@ -275,7 +277,8 @@ mod tests {
 
     #[test]
     fn only_the_stop_ends_the_pause_before_a_retry() {
-        let (runner, signal) = (threaded(), Arc::<ServiceWakeupSignal>::default());
+        let runner = threaded();
+        let signal = Arc::<ServiceWakeupSignal>::default();
         signal.wake();
         let calls = start(&runner, &signal, ServiceNextStepSchedule::Retry(NEVER));
         assert_eq!(calls.recv_timeout(TIMEOUT), Ok("step"));
@@ -295,10 +298,8 @@ mod tests {
 
     #[test]
     fn a_second_start_keeps_the_running_service() {
-        let (runner, signal) = (
-            ServiceRunner::new("test", ThreadedOrManualServiceMode::Manual),
-            Arc::default(),
-        );
+        let runner = ServiceRunner::new("test", ThreadedOrManualServiceMode::Manual);
+        let signal = Arc::default();
         let first = start(&runner, &signal, ServiceNextStepSchedule::Again);
         let second = start(&runner, &signal, ServiceNextStepSchedule::Idle);
         assert_eq!(runner.step(), Some(ServiceNextStepSchedule::Again));

@@ -301,10 +301,8 @@ impl BlockingPool {
             self.waiting_task_count.fetch_sub(1, Ordering::Relaxed);
             return false;
         }
-        let (permits, waiting) = (
-            Arc::clone(&self.permits),
-            Arc::clone(&self.waiting_task_count),
-        );
+        let permits = Arc::clone(&self.permits);
+        let waiting = Arc::clone(&self.waiting_task_count);
         self.runtime.spawn(async move {
             let permit = permits.acquire_owned().await;
             let done = runtime::task::spawn_blocking(move || {
@@ -358,7 +356,8 @@ impl BrokerState {
         schedule: Arc<ScheduleMessageService>,
         timers: Arc<TimerMessageService>,
     ) -> Self {
-        let (master_client, namesrv_client) = (node.client(), node.name_server_client());
+        let master_client = node.client();
+        let namesrv_client = node.name_server_client();
         let clients = ClientManagers::default();
         // With fixed roles the master may be gone for long, so a slave serves what it has. Without
         // name servers it would never learn that it has caught up.
@@ -438,7 +437,8 @@ impl BrokerState {
         self: &Arc<Self>,
         level: MetadataAckLevel,
     ) -> Result<u64, DurabilityWaitError> {
-        let (state, (sender, receiver)) = (Arc::clone(self), oneshot::channel());
+        let state = Arc::clone(self);
+        let (sender, receiver) = oneshot::channel();
         match level {
             // Sends and heartbeats must not queue behind administrative requests.
             MetadataAckLevel::Appended => drop(runtime::task::spawn_blocking(move || {

@@ -107,7 +107,8 @@ impl GrpcConnectionMemoryBudget {
             let due = review.get_or_insert_with(|| Box::pin(sleep(REVIEW_INTERVAL)));
             ready!(due.as_mut().poll(cx));
             *review = None;
-            let (now, mut is_stalled) = (Instant::now(), false);
+            let now = Instant::now();
+            let mut is_stalled = false;
             let mut responses = self.monitored_responses.lock();
             responses.retain_mut(|(response, detector)| {
                 let Some(progress) = response.upgrade() else {

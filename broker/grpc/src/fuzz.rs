@@ -50,7 +50,8 @@ pub fn request(bytes: &[u8]) {
 pub fn framing(bytes: &[u8]) {
     const LIMIT: usize = 64;
     let read = |part_bytes: usize| {
-        let (mut buffer, mut messages) = (BytesMut::new(), Vec::new());
+        let mut buffer = BytesMut::new();
+        let mut messages = Vec::new();
         for part in bytes.chunks(part_bytes) {
             buffer.extend_from_slice(part);
             while let Some(message) = wire::take(&mut buffer, LIMIT)? {

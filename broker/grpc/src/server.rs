@@ -90,14 +90,15 @@ pub async fn serve<S, A, F, IO>(
                 };
 
                 let _ = stream.set_nodelay(true);
-                let (service, end) = (Arc::clone(&service), end.clone());
+                let service = Arc::clone(&service);
+                let end = end.clone();
                 let accepted = accept(stream, peer);
                 let budget = Arc::new(GrpcConnectionMemoryBudget::new(
                     limits.memory.clone(),
                     limits.max_request_bytes,
                 ));
-                let (known, requests) =
-                    (Arc::downgrade(&budget), limits.max_requests_per_connection);
+                let known = Arc::downgrade(&budget);
+                let requests = limits.max_requests_per_connection;
                 let is_identified = move || {
                     known
                         .upgrade()
@@ -159,7 +160,8 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
     let shared_budget = Arc::clone(&budget);
     let response = service_fn(move |request| {
         let budget = Arc::clone(&shared_budget);
-        let (service, peer) = (Arc::clone(&service), Arc::clone(&shared_peer));
+        let service = Arc::clone(&service);
+        let peer = Arc::clone(&shared_peer);
         async move {
             let response = handle_call(service, peer, &budget, request).await;
             let response = response.unwrap_or_else(|failure| GrpcResponseBody::failed(&failure));
@@ -180,8 +182,10 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
     tokio::pin!(connection);
     let stopped = end.token.cancelled();
     tokio::pin!(stopped);
-    let (mut is_known, mut is_stopped) = (false, false);
-    let (mut calls, mut review) = (FuturesUnordered::new(), None);
+    let mut is_known = false;
+    let mut is_stopped = false;
+    let mut calls = FuturesUnordered::new();
+    let mut review = None;
     let ended = std::future::poll_fn(|cx| {
         let asks = !is_known || end.is_triggered.load(Ordering::Acquire);
         is_known = true;

@@ -364,7 +364,8 @@ mod tests {
     fn a_message_is_taken_when_it_is_complete() {
         let mut written = BytesMut::new();
         put(&Status::new(7, "text"), &mut written);
-        let (mut buffer, most) = (BytesMut::new(), written.len() - PREFIX);
+        let mut buffer = BytesMut::new();
+        let most = written.len() - PREFIX;
         for byte in &written {
             assert_eq!(take(&mut buffer, most), Ok(None));
             buffer.put_u8(*byte);

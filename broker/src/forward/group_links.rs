@@ -134,8 +134,10 @@ impl MasterConnectionsByBrokerName {
         }
         if checked.elapsed() >= ROUTE_CHECK_INTERVAL {
             *checked = Instant::now();
-            let (broker, link) = (Arc::clone(broker), Arc::clone(link));
-            let (topic, group) = (topic.to_owned(), group.to_owned());
+            let broker = Arc::clone(broker);
+            let link = Arc::clone(link);
+            let topic = topic.to_owned();
+            let group = group.to_owned();
             runtime::task::spawn(async move {
                 let master = master_of(&broker, &topic, &group).await;
                 if master.is_some_and(|address| address != link.address) {

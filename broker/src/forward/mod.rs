@@ -140,7 +140,8 @@ impl PerClientMasterForwarder {
         policy: ForwardToMasterPolicy,
         sender_term: Option<u64>,
     ) -> ForwardToMasterDecision {
-        let (role, now) = (broker.node.role.current(), Instant::now());
+        let role = broker.node.role.current();
+        let now = Instant::now();
         let is_elected = broker.node.elects_master();
         let is_filling = role.role == ReplicaRole::Slave && broker.metadata_sync.is_initial_copy();
         if is_elected && is_filling && policy == ForwardToMasterPolicy::IfUndecided {
@@ -499,7 +500,8 @@ impl MasterForwardingConnection {
             handler(master, request);
             None
         });
-        let (opening, heartbeat) = (Arc::clone(&link), link_heartbeat(broker, client.id()));
+        let opening = Arc::clone(&link);
+        let heartbeat = link_heartbeat(broker, client.id());
         runtime::task::spawn(async move { opening.connect(heartbeat).await });
         link
     }
@@ -627,7 +629,8 @@ impl MasterForwardingConnection {
         let is_poll = is_poll(request.code);
         debug_assert!(!request.is_oneway());
         let request = self.marked_as_forwarded(principal.name_in(request));
-        let (link, broker) = (Arc::clone(self), Arc::clone(broker));
+        let link = Arc::clone(self);
+        let broker = Arc::clone(broker);
         let mut response = Box::pin(async move {
             let _counted = broker.clients.forwarding.begin(Instant::now());
             let Some(connection) = link.connection() else {
@@ -707,10 +710,8 @@ pub(crate) async fn drain(broker: &BrokerState, deadline: Instant) {
     if !broker.node.elects_master() {
         return;
     }
-    let (forwarding, quiet) = (
-        &broker.clients.forwarding,
-        broker.node.settings.shutdown_drain,
-    );
+    let forwarding = &broker.clients.forwarding;
+    let quiet = broker.node.settings.shutdown_drain;
     let until = deadline.min(Instant::now() + (quiet * DRAINS_OF_FORWARDING).min(ROUTE_REFRESH));
     while Instant::now() < until
         && broker.node.open_connections() > 0
@@ -778,7 +779,8 @@ mod tests {
 
     #[test]
     fn requests_that_follow_each_other_share_one_wait() {
-        let (mut forwarder, start) = (PerClientMasterForwarder::default(), Instant::now());
+        let mut forwarder = PerClientMasterForwarder::default();
+        let start = Instant::now();
         let limit = Duration::from_secs(2);
         let mut hold = |ms| forwarder.hold_within(limit, start + Duration::from_millis(ms));
         assert_eq!(hold(0), Some(MIN_HOLD_STEP));

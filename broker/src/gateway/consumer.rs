@@ -89,7 +89,8 @@ impl GrpcGateway {
         request: ReceiveMessageRequest,
         other_group: Option<&str>,
     ) -> Result<ReceiveMessageStream, Status> {
-        let (broker, received) = (&self.broker, Instant::now());
+        let broker = &self.broker;
+        let received = Instant::now();
         let session = self.session(caller)?;
         let queue = request.message_queue.unwrap_or_default();
         let subject = self.consumer(
@@ -295,7 +296,8 @@ impl GrpcGateway {
         }
         if let Some(tracer) = self.tracer(caller) {
             for entry in entries.iter().filter(|entry| is_ok(&entry.status)) {
-                let (id, handle) = (&entry.message_id, &entry.receipt_handle);
+                let id = &entry.message_id;
+                let handle = &entry.receipt_handle;
                 tracer.consumed(&subject.group, id, handle, true);
             }
         }
@@ -310,7 +312,8 @@ impl GrpcGateway {
         let broker = &self.broker;
         pop_request::on_master(broker)?;
         leases::loaded(broker).await;
-        let (mut writer, now) = (PopLeaseRecordEncoder::default(), broker.node.clock.now_ms());
+        let mut writer = PopLeaseRecordEncoder::default();
+        let now = broker.node.clock.now_ms();
         let mut outcomes = Vec::with_capacity(handles.len());
         let mut note = |outcome| {
             let handle = &handles[outcomes.len()];
@@ -373,7 +376,8 @@ impl GrpcGateway {
         caller: &GrpcCaller,
         request: ChangeInvisibleDurationRequest,
     ) -> Result<ChangeInvisibleDurationResponse, Status> {
-        let (broker, code) = (&self.broker, request_code::CHANGE_MESSAGE_INVISIBLETIME);
+        let broker = &self.broker;
+        let code = request_code::CHANGE_MESSAGE_INVISIBLETIME;
         let session = self.session(caller)?;
         let subject = self.consumer(caller, code, request.group, request.topic)?;
         let invisible_ms = request.invisible_duration.unwrap_or_default().millis();
@@ -406,7 +410,8 @@ impl GrpcGateway {
         } else {
             pop_request::on_master(broker)?;
             leases::loaded(broker).await;
-            let (message, mut writer) = ((&handle).into(), PopLeaseRecordEncoder::default());
+            let message = (&handle).into();
+            let mut writer = PopLeaseRecordEncoder::default();
             let time = InvisibleTimeChange {
                 duration_ms: invisible_ms,
                 keeps_reconsume_times: request.suspend.unwrap_or(false),
@@ -427,7 +432,8 @@ impl GrpcGateway {
         if let Some(tracer) = self.tracer(caller)
             && !session.is_simple_consumer()
         {
-            let (id, handle) = (&request.message_id, &request.receipt_handle);
+            let id = &request.message_id;
+            let handle = &request.receipt_handle;
             tracer.consumed(&subject.group, id, handle, false);
         }
         let handle = ReceiptHandle {
@@ -464,7 +470,8 @@ impl GrpcGateway {
         let group = subject.group.clone();
         // Both steps are taken also if the client stops waiting.
         let moved = run_blocking(&self.broker, move |broker| {
-            let (lite_topic, message) = (handle.lite_topic.as_deref(), (&handle).into());
+            let lite_topic = handle.lite_topic.as_deref();
+            let message = (&handle).into();
             let Some(phy_offset) = leases::position_if_held(broker, &subject, lite_topic, message)?
             else {
                 return Ok(None);

@@ -125,11 +125,13 @@ impl ReceiveMessageStream {
             .split(';')
             .filter_map(|c| c.rsplit_once(' '))
             .collect();
-        let (mut all, mut end) = (records(&self.records), 0);
+        let mut all = records(&self.records);
+        let mut end = 0;
         for (start, offsets) in starts.zip(offsets) {
             let (source, rest) = start.split_once(' ')?;
             let (queue, start) = rest.split_once(' ')?;
-            let (begin, mut repeats) = (end, Vec::new());
+            let begin = end;
+            let mut repeats = Vec::new();
             for offset in offsets.rsplit_once(' ')?.1.split(',') {
                 end += all.next()?.ok()?.size;
                 self.remaining_messages += 1;

@@ -105,11 +105,13 @@ impl GrpcGateway {
         queues: Option<&OrderTopicQueueCounts>,
         mut message: Message,
     ) -> Result<impl Future<Output = Result<SendResultEntry, Status>> + Send + use<>, Status> {
-        let (broker, mut properties) = (&self.broker, Vec::new());
+        let broker = &self.broker;
+        let mut properties = Vec::new();
         let name = topic_of(message.topic.take())?;
         let topic = broker.metadata.topics.get(&name);
         let topic = topic.ok_or_else(|| super::topic_not_found(&name))?;
-        let (config, queue_id) = (broker.node.config(), owner::queue_id(queues, &message));
+        let config = broker.node.config();
+        let queue_id = owner::queue_id(queues, &message);
         let sent = check_message(broker, &config, &topic, message, &mut properties)?;
         if session.add_publication(principal, &name) {
             session.register(principal)?;
@@ -128,10 +130,8 @@ impl GrpcGateway {
             .with_header(&header)
             .with_body(sent.body);
         let response = link.send(broker, principal, request);
-        let (message_id, is_half) = (
-            sent.message_id,
-            sent.message_type == message_type::TRANSACTION,
-        );
+        let message_id = sent.message_id;
+        let is_half = sent.message_type == message_type::TRANSACTION;
         Ok(async move {
             let response = RequestError::check(response.await?)?;
             let offset = response.ext("queueOffset").and_then(|o| o.parse().ok());

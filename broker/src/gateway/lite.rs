@@ -67,7 +67,8 @@ impl GrpcGateway {
         caller: &GrpcCaller,
         request: SyncLiteSubscriptionRequest,
     ) -> Result<SyncLiteSubscriptionResponse, Status> {
-        let (session, code) = (self.session(caller)?, request_code::LITE_SUBSCRIPTION_CTL);
+        let session = self.session(caller)?;
+        let code = request_code::LITE_SUBSCRIPTION_CTL;
         let subject = self.consumer(caller, code, request.group, request.topic)?;
         let action = action_of(request.action)?;
         if action == LiteSubscriptionAction::PartialAdd {
@@ -106,7 +107,8 @@ impl GrpcGateway {
             self.ask_master(&link, &caller.principal, request.json_body(&body))
                 .await?;
         } else {
-            let (principal, connection) = (caller.principal.clone(), session.id());
+            let principal = caller.principal.clone();
+            let connection = session.id();
             run_blocking(&self.broker, move |broker| {
                 change_subscriptions(broker, &principal, &change, connection)
             })

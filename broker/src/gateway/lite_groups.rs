@@ -89,13 +89,16 @@ impl GrpcGateway {
         if !has_parent && required.is_empty() {
             return Err(topic_not_found(&change.topic));
         }
-        let (topic, principal) = (change.topic.clone(), self.signer(caller));
+        let topic = change.topic.clone();
+        let principal = self.signer(caller);
         let body = LiteSubscriptionCtlRequestBody {
             subscription_set: vec![change.clone()],
         };
         let request = RemotingCommand::request(request_code::LITE_SUBSCRIPTION_CTL);
         let request = forwarded_request(&request.json_body(&body));
-        let (topic, principal, request) = (&topic, &principal, &request);
+        let topic = &topic;
+        let principal = &principal;
+        let request = &request;
         let ask = |group: String| async move {
             let link = self
                 .master_connections

@@ -129,7 +129,8 @@ pub(super) struct ValidatedGrpcMessage {
 impl ValidatedGrpcMessage {
     /// The queue of its message group among those of this broker; -1 for any.
     pub(super) fn queue_id(&self, topic: &Topic) -> i32 {
-        let (group, queues) = (self.message_group.as_deref(), topic.config.write_queue_nums);
+        let group = self.message_group.as_deref();
+        let queues = topic.config.write_queue_nums;
         group.map_or(-1, |group| queue_of_key(group, queues))
     }
 
@@ -380,7 +381,8 @@ pub(super) fn retry_times(policy: &serde_json::Value) -> Option<Vec<i64>> {
         let value = policy["exponentialRetryPolicy"][name].as_f64();
         value.unwrap_or(default)
     };
-    let (max, multiplier) = (field("max", LONGEST_MS), field("multiplier", 2.0).max(1.0));
+    let max = field("max", LONGEST_MS);
+    let multiplier = field("multiplier", 2.0).max(1.0);
     let mut next = vec![field("initial", 5_000.0).min(max)];
     while let Some(last) = next.last().filter(|last| **last < max)
         && next.len() < MAX_RETRY_DELAYS

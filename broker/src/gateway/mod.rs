@@ -176,7 +176,8 @@ pub(crate) async fn serve(
     let tls = Arc::clone(&gateway.broker.node.tls);
     let proxies = gateway.broker.node.settings.trusted_proxies.clone();
     let accept = move |mut stream, peer| {
-        let (tls, proxies) = (Arc::clone(&tls), proxies.clone());
+        let tls = Arc::clone(&tls);
+        let proxies = proxies.clone();
         async move {
             let client = proxies.client_address(&mut stream, peer).await?;
             Some((tls.accept_or_log(stream, requires_tls).await.ok()?, client))
@@ -409,7 +410,8 @@ impl GrpcGateway {
             let entries = &wanted.subscriptions;
             let mut subjects = Vec::new();
             for entry in entries {
-                let (group, topic) = (Some(Resource::named(&group)), entry.topic.clone());
+                let group = Some(Resource::named(&group));
+                let topic = entry.topic.clone();
                 subjects.push(self.consumer(caller, request_code::HEART_BEAT, group, topic)?);
             }
             let mut subscriptions = Vec::new();
@@ -627,7 +629,8 @@ impl grpc::MessagingService for GrpcGateway {
         mut request: SendMessageRequest,
     ) -> SendMessageResponse {
         if let Err(refused) = self.qualify_send(&from, &mut request) {
-            let (status, entries) = (Some(refused), Vec::new());
+            let status = Some(refused);
+            let entries = Vec::new();
             return SendMessageResponse { status, entries };
         }
         let traced = self.tracer(&from).map(|tracer| {
@@ -671,7 +674,8 @@ impl grpc::MessagingService for GrpcGateway {
         mut request: AckMessageRequest,
     ) -> AckMessageResponse {
         if let Err(refused) = self.qualify(&from, &mut request) {
-            let (status, entries) = (Some(refused), Vec::new());
+            let status = Some(refused);
+            let entries = Vec::new();
             return AckMessageResponse { status, entries };
         }
         let (status, entries) = match self.acknowledge(&from, request).await {

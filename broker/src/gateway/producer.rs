@@ -125,7 +125,8 @@ impl GrpcGateway {
         caller: &GrpcCaller,
         request: SendMessageRequest,
     ) -> Result<Vec<SendResultEntry>, Status> {
-        let (session, messages) = (&self.session(caller)?, request.messages);
+        let session = &self.session(caller)?;
+        let messages = request.messages;
         if messages.len() != 1 {
             check_batch(&messages)?;
         }
@@ -239,7 +240,8 @@ impl GrpcGateway {
         messages: Vec<Message>,
         throttle: Option<&mut GrpcSendThrottle>,
     ) -> Result<Vec<SendResultEntry>, GrpcSendError> {
-        let (broker, received) = (&self.broker, Instant::now());
+        let broker = &self.broker;
+        let received = Instant::now();
         let may_wait = !is_serving_master(broker);
         let _memory = may_wait
             .then(|| self.reserve_for_wait(&messages))
@@ -374,7 +376,8 @@ impl GrpcGateway {
         caller: &GrpcCaller,
         request: grpc::message::EndTransactionRequest,
     ) -> Result<EndTransactionResponse, Status> {
-        let (broker, received) = (&self.broker, Instant::now());
+        let broker = &self.broker;
+        let received = Instant::now();
         let session = self.session(caller)?;
         let topic = self.user_topic(request.topic)?;
         let id = TransactionId::parse(&request.transaction_id).ok_or_else(|| {
@@ -508,7 +511,8 @@ fn check_type(config: &BrokerConfig, topic: &Topic, kind: i32) -> Result<(), Sta
     {
         return Ok(());
     }
-    let (name, kind) = (topic.name(), attribute.unwrap_or("NORMAL"));
+    let name = topic.name();
+    let kind = attribute.unwrap_or("NORMAL");
     Err(Status::new(
         code::MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
         format!("the topic {name} takes only messages of the type {kind}"),

@@ -57,7 +57,8 @@ pub(super) async fn queues(
         Some(listener) => Some((listener, broker.routes.external_addresses().await)),
         None => None,
     };
-    let (config, own) = (broker.node.config(), broker.node.address());
+    let config = broker.node.config();
+    let own = broker.node.address();
     // With several addresses or brokers, nobody knows which address leads to which broker.
     let asked = asked.filter(|asked| {
         config.use_endpoint_port_from_request
@@ -258,7 +259,8 @@ mod tests {
         let place = |queue: &MessageQueue| {
             let endpoints = queue.broker.as_ref().unwrap().endpoints.as_ref().unwrap();
             let address = &endpoints.addresses[0];
-            let (id, permission) = (queue.id, queue.permission);
+            let id = queue.id;
+            let permission = queue.permission;
             format!("{}:{} {id} {permission}", address.host, address.port)
         };
         let all: Vec<String> = queues.iter().map(place).collect();

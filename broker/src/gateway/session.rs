@@ -352,7 +352,8 @@ impl GrpcSession {
     ) -> Option<TelemetryCommand> {
         let check = command.recover_orphaned_transaction_command.as_mut()?;
         let body = &mut check.message.as_mut()?.body;
-        let (pool, bytes) = (&self.broker.node.memory.responses, stored.max(body.len()));
+        let pool = &self.broker.node.memory.responses;
+        let bytes = stored.max(body.len());
         if bytes > SMALL_CHECK_BYTES {
             // One that is larger than the spare memory must get its turn, too.
             let mut memory = pool.try_reserve_spare(bytes.min(pool.limit() / 4))?;
@@ -549,7 +550,8 @@ impl GrpcSession {
         if has_task {
             return;
         }
-        let (session, mut count) = (Arc::clone(self), unrecorded.len());
+        let session = Arc::clone(self);
+        let mut count = unrecorded.len();
         drop(unrecorded);
         runtime::task::spawn(async move {
             while count > 0 {
@@ -571,7 +573,8 @@ impl GrpcSession {
         let mut unrecorded = self.batches_awaiting_first_renewal.lock();
         let count = count.min(unrecorded.len());
         for held in unrecorded.drain(..count) {
-            let (place, holder) = ((held.queue, held.batch), Some(self.auto_renew_consumer_id));
+            let place = (held.queue, held.batch);
+            let holder = Some(self.auto_renew_consumer_id);
             if leases::renew(
                 broker,
                 &held.group,
@@ -622,10 +625,8 @@ impl GrpcSession {
                 DISCONNECTED_LEASE_MS
             };
             held.invisible_until_ms = now + time;
-            let (place, holder) = (
-                (held.queue, held.batch),
-                is_open.then_some(self.auto_renew_consumer_id),
-            );
+            let place = (held.queue, held.batch);
+            let holder = is_open.then_some(self.auto_renew_consumer_id);
             leases::renew(
                 broker,
                 &held.group,

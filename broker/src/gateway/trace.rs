@@ -192,16 +192,15 @@ impl MessageTracer {
             keys: &keys,
         };
         let appended = broker.store.append(&[stored])?;
-        let (stats, bytes) = (
-            &broker.node.stats,
-            appended.end_phy_offset - appended.phy_offset,
-        );
+        let stats = &broker.node.stats;
+        let bytes = appended.end_phy_offset - appended.phy_offset;
         stats.put(topic.stats(stats), 1, bytes);
         Ok(())
     }
 
     async fn send_to_master(&self, messages: Vec<TraceMessage>) -> Result<(), RequestError> {
-        let (broker, links) = (&self.broker, &self.master_connections);
+        let broker = &self.broker;
+        let links = &self.master_connections;
         let link = links.get(broker, &self.topic, broker.node.name()).await?;
         let send = |message: TraceMessage| {
             let (_, properties) = message.properties();
@@ -226,8 +225,10 @@ impl MessageTracer {
 
 /// Pairs the two records of a delivery. It stays the same if the consumer extends its lease.
 fn request_id(group: &str, handle: &ReceiptHandle) -> String {
-    let (kind, id) = (handle.queue.topic_kind as u8, handle.queue.id);
-    let (broker, offset) = (&handle.broker_name, handle.queue_offset);
+    let kind = handle.queue.topic_kind as u8;
+    let id = handle.queue.id;
+    let broker = &handle.broker_name;
+    let offset = handle.queue_offset;
     format!("{group}@{broker}-{kind}-{id}-{offset}")
 }
 

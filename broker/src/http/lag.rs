@@ -174,7 +174,9 @@ fn measure(
         PopSourceTopicKind::Topic => scanner.filter(group, topic),
         _ => SubscriptionFilter::All,
     };
-    let (mut committed_sum, mut ready, mut in_flight) = (0_i64, 0, 0);
+    let mut committed_sum = 0_i64;
+    let mut ready = 0;
+    let mut in_flight = 0;
     let mut firsts = OldestUnackedAndUnreadMessages::default();
     for id in 0..config.write_queue_nums.max(config.read_queue_nums) {
         let (_, end) = broker.store.offset_range(stored, id).ok()?;

@@ -356,7 +356,8 @@ fn delayed(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardi
     let mut latest = Some(timer_seconds);
     let mut levels = Vec::new();
     for waiting in broker.schedule.waiting() {
-        let (level, queue_id) = (waiting.level, queue_of_level(waiting.level));
+        let level = waiting.level;
+        let queue_id = queue_of_level(waiting.level);
         levels.push((vec![("level", level.to_string())], waiting.message_count));
         let stored =
             broker

@@ -196,7 +196,8 @@ fn finish_queue(
     until: i64,
     signal: &ServiceWakeupSignal,
 ) -> Result<(), PutError> {
-    let (store, offsets) = (&broker.store, &broker.metadata.offsets);
+    let store = &broker.store;
+    let offsets = &broker.metadata.offsets;
     let (min, max) = store.offset_range(topic, queue_id)?;
     let done = offsets.query(GROUP, topic, queue_id);
     let mut next = done.map_or(0, |done| done + 1).max(min);
@@ -260,7 +261,8 @@ fn copy_back(
             }
         }
     }
-    let (mut end, mut messages) = (0, 0);
+    let mut end = 0;
+    let mut messages = 0;
     for (key, open) in ended {
         // Without the group, nobody will ever read the copy.
         let Some(settings) = broker.metadata.groups.find(&key.group) else {

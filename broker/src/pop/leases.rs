@@ -161,7 +161,8 @@ fn release(
 ) {
     let topic_leases = broker.pop_leases.find(group, topic);
     let mut lease_queues = topic_leases.as_ref().and_then(|found| found.lock());
-    let (is_lite, mut frees_queue) = (topic.starts_with(lite::QUEUE_PREFIX), false);
+    let is_lite = topic.starts_with(lite::QUEUE_PREFIX);
+    let mut frees_queue = false;
     for run in messages.chunk_by(|a, b| (a.queue, a.batch) == (b.queue, b.batch)) {
         let PoppedMessageId { queue, batch, .. } = run[0];
         let Some(leases) = lease_queues

@@ -64,7 +64,8 @@ pub(super) fn attempt(
     memory: &mut Option<MemoryReservation>,
     may_block: bool,
 ) -> PopAttemptOutcome {
-    let (table, key) = (&broker.lite_subscriptions, consumer.key(job));
+    let table = &broker.lite_subscriptions;
+    let key = consumer.key(job);
     let attempt = job.order_attempt_id.as_deref().unwrap_or_default();
     match table.begin_pop(
         key,
@@ -80,7 +81,8 @@ pub(super) fn attempt(
     }
     let mut collector = PopResultBuilder::new(broker, job, memory);
     let mut target = ResponseDurabilityRequirement::nothing(broker);
-    let (mut served, mut otherwise) = (Vec::new(), PopAttemptOutcome::More);
+    let mut served = Vec::new();
+    let mut otherwise = PopAttemptOutcome::More;
     let mut without_room = Vec::new();
     for _ in 0..MAX_EXAMINED {
         if collector.is_full() {
@@ -179,7 +181,8 @@ fn pop_queue(
     lease_topic: &Topic,
     may_block: bool,
 ) -> Result<Option<u64>, PopAttemptOutcome> {
-    let (broker, group) = (collector.broker, &*collector.request.group);
+    let broker = collector.broker;
+    let group = &*collector.request.group;
     let committed = broker.metadata.offsets.query(group, queue, 0);
     if committed.unwrap_or(0) >= broker.store.max_offset(queue, 0)
         && broker.pop_leases.find(group, queue).is_none()

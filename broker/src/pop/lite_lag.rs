@@ -43,7 +43,8 @@ impl LiteConsumerGroupLag {
             ..Self::default()
         };
         let ranked = ranked.max(MIN_RANKED);
-        let (mut largest, mut idlest) = (BinaryHeap::new(), BinaryHeap::new());
+        let mut largest = BinaryHeap::new();
+        let mut idlest = BinaryHeap::new();
         for (queue, info) in broker
             .store
             .light_queue_pages(attributes.parent_topic)

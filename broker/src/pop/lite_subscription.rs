@@ -43,7 +43,8 @@ pub(crate) fn change_subscriptions(
     connection: u64,
 ) -> Result<(), RequestError> {
     use LiteSubscriptionAction::{CompleteAdd, CompleteRemove, PartialAdd, PartialRemove};
-    let (config, action) = (broker.node.config(), change.action);
+    let config = broker.node.config();
+    let action = change.action;
     let key = LiteParentTopicGroupClientKey {
         parent_topic: &change.topic,
         group: &change.group,
@@ -58,7 +59,8 @@ pub(crate) fn change_subscriptions(
     pop_request::on_master(broker)?;
     let settings = broker.metadata.groups.find(key.group);
     let attributes = pop_request::lite_attributes(settings.as_deref(), &request);
-    let (mut rules, mut names) = (LiteSubscriptionRules::default(), &change.lite_topic_set);
+    let mut rules = LiteSubscriptionRules::default();
+    let mut names = &change.lite_topic_set;
     let no_names = BTreeSet::new();
     if matches!(action, PartialAdd | CompleteAdd) {
         let job = pop_request::job(broker, &config, &request, -1, None)?;
@@ -143,7 +145,8 @@ fn seek(
     name: &str,
     option: LiteOffsetOption,
 ) -> Result<(), RequestError> {
-    let (store, queue) = (&broker.store, lite::queue_name(key.parent_topic, name));
+    let store = &broker.store;
+    let queue = lite::queue_name(key.parent_topic, name);
     let max = store.max_offset(&queue, 0);
     let target = match (option.kind, option.value) {
         // Without messages, every option means the beginning.

@@ -177,7 +177,8 @@ pub(crate) async fn pop(
     let search_until = deadline.max(Instant::now() + MIN_SEARCH_TIME);
     quotas::wait_for_pop(broker, job.quotas(), search_until).await?;
     let mut waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
-    let (mut granted, mut quota_slots) = (None, None);
+    let mut granted = None;
+    let mut quota_slots = None;
     loop {
         if !broker.node.is_master() {
             return Err(EmptyPopReason::Nothing);
@@ -256,7 +257,8 @@ async fn on_disk(
     mut memory: Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
     let (found, result) = oneshot::channel();
-    let (state, popping) = (Arc::clone(broker), Arc::clone(job));
+    let state = Arc::clone(broker);
+    let popping = Arc::clone(job);
     let taken = broker.pools.cold_reads.run(move || {
         let attempt = attempt_with_disk(&state, &popping, queue, &mut memory);
         if let Err(PopAttemptOutcome::Popped(popped)) = found.send(attempt) {
@@ -525,7 +527,8 @@ fn first_offset(
     id: PopTopicKindAndQueueId,
     queue: &ConsumeQueue,
 ) -> i64 {
-    let (min, max) = (queue.min_offset(), queue.max_offset());
+    let min = queue.min_offset();
+    let max = queue.max_offset();
     if min >= max || id.topic_kind != PopSourceTopicKind::Topic || !job.new_group_starts_from_last {
         return min.min(max);
     }
@@ -781,7 +784,8 @@ impl<'a> PopResultBuilder<'a> {
             self.records.truncate(start);
             return;
         };
-        let (group, topic) = (&*self.request.group, self.request.topic.name());
+        let group = &*self.request.group;
+        let topic = self.request.topic.name();
         self.writer.push(group, topic, id, &change);
         self.message_count += offsets.len();
         if let PopLeaseChange::Leased { id: batch, .. } = &change {
@@ -842,8 +846,11 @@ impl<'a> PopResultBuilder<'a> {
     /// Adds the leased messages to statistics and quotas, and wakes a pop for those that are left.
     #[inline]
     fn deliver(self, target: ResponseDurabilityRequirement) -> PopAttemptOutcome {
-        let (broker, node, job) = (self.broker, &self.broker.node, self.request);
-        let (count, bytes) = (self.message_count as u64, self.records.len() as u64);
+        let broker = self.broker;
+        let node = &self.broker.node;
+        let job = self.request;
+        let count = self.message_count as u64;
+        let bytes = self.records.len() as u64;
         let of_group = job.topic.group_stats(&node.stats, &job.group);
         node.stats.get(&of_group, count, bytes);
         job.quotas()

@@ -105,7 +105,8 @@ pub(crate) fn job(
     queue_id: i32,
     order_attempt_id: Option<Box<str>>,
 ) -> Result<ValidatedPopRequest, RequestError> {
-    let (group, topic) = (&*request.group, &*request.topic);
+    let group = &*request.group;
+    let topic = &*request.topic;
     on_master(broker)?;
     let no_permission = |remark: String| RequestError::new(response_code::NO_PERMISSION, remark);
     if !perm::is_readable(config.broker_permission) {

@@ -301,7 +301,8 @@ fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases)
 
 /// Whether the group pops this topic, or could begin to. The name may come from a client.
 fn may_have_pop_retry_topic(broker: &BrokerState, group: &str, topic: &str) -> bool {
-    let (metadata, config) = (&broker.metadata, broker.node.config());
+    let metadata = &broker.metadata;
+    let config = broker.node.config();
     broker.pop_leases.find(group, topic).is_some()
         || metadata.topics.get(topic).is_some()
             && metadata.offsets.check_room(&config, group, topic).is_ok()
@@ -324,7 +325,8 @@ fn move_all(
     next: Option<i64>,
     target: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
 ) -> Option<i64> {
-    let (store, offsets) = (&broker.store, &broker.metadata.offsets);
+    let store = &broker.store;
+    let offsets = &broker.metadata.offsets;
     let name = from.name();
     let (min, max) = store.offset_range(name, queue_id).ok()?;
     let committed = offsets.query(group, name, queue_id);

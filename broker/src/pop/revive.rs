@@ -166,10 +166,8 @@ impl PopReviveService {
         } = &*self.state;
         let offsets = &metadata.offsets;
         let generation = leases.invalidate();
-        let (min, max) = (
-            store.min_offset(LEASE_TOPIC, 0),
-            store.max_offset(LEASE_TOPIC, 0),
-        );
+        let min = store.min_offset(LEASE_TOPIC, 0);
+        let max = store.max_offset(LEASE_TOPIC, 0);
         let begin = offsets
             .query(GROUP, LEASE_TOPIC, 0)
             .unwrap_or(min)
@@ -422,7 +420,9 @@ impl ExpiredPopReviver<'_> {
         let broker = self.broker;
         let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
         let settings = broker.metadata.groups.find(group);
-        let (mut found, mut gone, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut gone = Vec::new();
+        let mut bytes = 0;
         let mut read_result = Ok(());
         'read: for (queue, batch, offsets) in ended {
             let stored = queue.topic_kind.topic(group, topic);
@@ -637,7 +637,9 @@ fn expired(
     lease_queues: &mut GroupTopicPopLeasesInner,
     now: i64,
 ) -> (Vec<ExpiredPopBatch>, bool, i64) {
-    let (mut ended, mut is_free, mut due) = (Vec::new(), false, i64::MAX);
+    let mut ended = Vec::new();
+    let mut is_free = false;
+    let mut due = i64::MAX;
     let mut rest = MAX_BATCH_MESSAGES;
     for (id, leases) in &mut lease_queues.queues {
         let expired = leases.expired(now, rest);

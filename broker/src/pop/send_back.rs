@@ -55,7 +55,8 @@ pub(crate) fn send_back(
     broker: &Arc<BrokerState>,
     request: &Authorized<SendBackRequest>,
 ) -> Result<(), RequestError> {
-    let (group_name, offset) = (&*request.group, request.phy_offset);
+    let group_name = &*request.group;
+    let offset = request.phy_offset;
     if !broker.node.is_master() {
         return Err(RequestError::system_error(broker.not_master().to_string()));
     }
@@ -90,7 +91,8 @@ pub(crate) fn send_back(
             "the topic[{retry_topic}] sending message is forbidden"
         )));
     }
-    let (principal, needs) = (request.principal(), (request.code(), AclActionSet::SUB));
+    let principal = request.principal();
+    let needs = (request.code(), AclActionSet::SUB);
     let bytes = principal.read_message(broker, needs, Some(group_name), offset)?;
     let record = bytes
         .as_ref()

@@ -102,7 +102,8 @@ impl SingleQueuePopContext<'_, '_> {
         &self,
         mut lease_queues: MutexGuard<'_, GroupTopicPopLeasesInner>,
     ) -> Result<(i64, OrderedPopDecision), PopAttemptOutcome> {
-        let (broker, now) = (self.result_builder.broker, self.result_builder.pop_time);
+        let broker = self.result_builder.broker;
+        let now = self.result_builder.pop_time;
         let leases = lease_queues.queues.get_mut(&self.queue);
         let leases = leases.ok_or(PopAttemptOutcome::More)?;
         let decision = self.result_builder.decide(leases);
@@ -146,7 +147,9 @@ impl SingleQueuePopContext<'_, '_> {
         &mut self,
         draft: &mut SingleQueuePopBatchBuilder,
     ) -> Result<(), PopAttemptOutcome> {
-        let (broker, topic, queue) = (self.result_builder.broker, self.stored_topic, self.queue);
+        let broker = self.result_builder.broker;
+        let topic = self.stored_topic;
+        let queue = self.queue;
         draft.next_offset = draft
             .next_offset
             .max(broker.store.min_offset(topic, queue.id));
@@ -187,7 +190,8 @@ impl SingleQueuePopContext<'_, '_> {
         messages: &[(i64, u16)],
         draft: &mut SingleQueuePopBatchBuilder,
     ) -> Result<(), PopAttemptOutcome> {
-        let (broker, topic) = (self.result_builder.broker, self.stored_topic);
+        let broker = self.result_builder.broker;
+        let topic = self.stored_topic;
         let room = self.result_builder.request.max_count.min(MAX_BATCH)
             - self.result_builder.message_count;
         for &(offset, repeats) in messages.iter().take(room) {
@@ -218,8 +222,11 @@ impl SingleQueuePopContext<'_, '_> {
         draft: SingleQueuePopBatchBuilder,
         start: usize,
     ) -> Result<Option<u64>, PopAttemptOutcome> {
-        let (is_lite, collector, queue) = (self.is_lite(), self.result_builder, self.queue);
-        let (broker, job) = (collector.broker, collector.request);
+        let is_lite = self.is_lite();
+        let collector = self.result_builder;
+        let queue = self.queue;
+        let broker = collector.broker;
+        let job = collector.request;
         let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
         draft
             .offsets_missing_from_log
@@ -257,7 +264,8 @@ impl SingleQueuePopContext<'_, '_> {
         leases.apply(&change);
         broker.pop_leases.schedule_expiry(until);
         if !is_lite {
-            let (offsets, stored) = (&broker.metadata.offsets, self.stored_topic);
+            let offsets = &broker.metadata.offsets;
+            let stored = self.stored_topic;
             offsets.commit_pull_offset(group, stored, queue.id, draft.next_offset);
             collector.rest_num +=
                 (broker.store.max_offset(stored, queue.id) - draft.next_offset).max(0);

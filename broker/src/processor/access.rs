@@ -438,7 +438,8 @@ pub(super) fn forwarded_address(
 ) -> Option<SocketAddr> {
     let mut signed = RequestSignatureFields::read(&request.header, request.body);
     if broker.node.settings.inner_client_credentials.is_some() {
-        let (user, users) = (signed.access_key(), &broker.metadata.users);
+        let user = signed.access_key();
+        let users = &broker.metadata.users;
         let sender = users.authenticate(user.as_deref(), |secret| signed.is_signed_by(secret));
         sender.ok().filter(|sender| sender.is_super())?;
     }

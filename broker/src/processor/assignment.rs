@@ -139,7 +139,8 @@ impl AllocateStrategy {
         match self {
             Self::Circle => queues.iter().skip(at).step_by(members).cloned().collect(),
             Self::Average => {
-                let (each, rest) = (queues.len() / members, queues.len() % members);
+                let each = queues.len() / members;
+                let rest = queues.len() % members;
                 let begin = at * each + at.min(rest);
                 let count = each + usize::from(at < rest);
                 queues[begin..begin + count].to_vec()

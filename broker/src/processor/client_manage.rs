@@ -67,7 +67,8 @@ pub(crate) fn register(
     heartbeat: &Authorized<HeartbeatData>,
     info: &ClientChannelInfo,
 ) -> Result<(), RequestError> {
-    let (ledger, connection) = (&broker.clients.registration_memory, info.connection_id);
+    let ledger = &broker.clients.registration_memory;
+    let connection = info.connection_id;
     let info = ClientChannelInfo {
         client_id: ledger
             .admit_client_id(connection, &info.client_id)
@@ -325,7 +326,8 @@ mod tests {
         let broker = &running.state;
         let address = broker.node.listen_address().to_string();
         // Two clients, because the broker closes the connection of an expired client.
-        let (client, other) = (RemotingClient::default(), RemotingClient::default());
+        let client = RemotingClient::default();
+        let other = RemotingClient::default();
         let ask = async |client: &RemotingClient, code: i32, body: String| {
             let request = RemotingCommand::request(code).with_body(body);
             let limit = Duration::from_secs(20);

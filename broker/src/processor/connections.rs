@@ -60,7 +60,8 @@ pub(crate) fn get_all_producer_info(
     _request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let clock = &broker.node.clock;
-    let (now_ms, now) = (clock.now_ms(), clock.monotonic());
+    let now_ms = clock.now_ms();
+    let now = clock.monotonic();
     let info = |member: ClientChannelInfo| ProducerInfo {
         client_id: member.client_id.to_string(),
         language: member.language,

@@ -121,11 +121,13 @@ async fn reader_status(
     broker: &BrokerState,
     request: &RemotingCommand,
 ) -> Result<ReaderStatus, RequestError> {
-    let (group, topic) = (request.text("consumerGroup")?, request.text("topic")?);
+    let group = request.text("consumerGroup")?;
+    let topic = request.text("topic")?;
     if knows_offsets(broker).is_err() || broker.metadata_sync.is_initial_copy() {
         return Ok(ReaderStatus::Unknown);
     }
-    let (readers, clock) = (&broker.clients.new_readers, &broker.node.clock);
+    let readers = &broker.clients.new_readers;
+    let clock = &broker.node.clock;
     if let Some(start) = readers.get(group, topic, clock.monotonic()) {
         return Ok(ReaderStatus::New(start));
     }
@@ -197,7 +199,8 @@ pub(super) fn answer_peer_question(
             "it is not known whether the group is new",
         ));
     }
-    let (readers, clock) = (&broker.clients.new_readers, &broker.node.clock);
+    let readers = &broker.clients.new_readers;
+    let clock = &broker.node.clock;
     let Some(start) = readers.get(request.text("group")?, topic, clock.monotonic()) else {
         return Ok(response);
     };
@@ -213,11 +216,9 @@ fn start_offset(
     reader: ReaderStatus,
 ) -> RequestHandlerResult {
     knows_offsets(broker)?;
-    let (group, topic, queue_id) = (
-        request.text("consumerGroup")?,
-        request.text("topic")?,
-        queue_of(broker, request)?,
-    );
+    let group = request.text("consumerGroup")?;
+    let topic = request.text("topic")?;
+    let queue_id = queue_of(broker, request)?;
     if broker.metadata.offsets.is_unchecked(topic, queue_id) {
         // Opening the queue checks whether the stored offset is beyond the queue's end, and
         // corrects it.
@@ -305,11 +306,9 @@ pub(crate) fn update_consumer_offset(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     knows_offsets(broker)?;
-    let (group, topic, queue_id) = (
-        request.text("consumerGroup")?,
-        request.text("topic")?,
-        queue_of(broker, request)?,
-    );
+    let group = request.text("consumerGroup")?;
+    let topic = request.text("topic")?;
+    let queue_id = queue_of(broker, request)?;
     let offset = request.number::<i64>("commitOffset")?;
     if broker.is_isolated() {
         return Err(RequestError::new(
@@ -408,11 +407,9 @@ pub(crate) fn search_offset_by_timestamp(
         upper if upper.eq_ignore_ascii_case("upper") => BoundaryType::Upper,
         _ => BoundaryType::Lower,
     };
-    let (topic, queue_id, timestamp) = (
-        request.text("topic")?,
-        queue_of(broker, request)?,
-        request.number("timestamp")?,
-    );
+    let topic = request.text("topic")?;
+    let queue_id = queue_of(broker, request)?;
+    let timestamp = request.number("timestamp")?;
     let offset = broker
         .store
         .offset_by_time(topic, queue_id, timestamp, boundary)?;
@@ -429,7 +426,8 @@ pub(crate) fn get_max_offset(
     principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let (topic, queue_id) = (request.text("topic")?, queue_of(broker, request)?);
+    let topic = request.text("topic")?;
+    let queue_id = queue_of(broker, request)?;
     let (_, max) = broker.store.offset_range(topic, queue_id)?;
 
     let forks = broker.state_log.forks();
@@ -442,7 +440,8 @@ pub(crate) fn get_min_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let (topic, queue_id) = (request.text("topic")?, queue_of(broker, request)?);
+    let topic = request.text("topic")?;
+    let queue_id = queue_of(broker, request)?;
     let (min, _) = broker.store.offset_range(topic, queue_id)?;
     offset_answer(min)
 }

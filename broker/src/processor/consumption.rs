@@ -192,7 +192,8 @@ pub(crate) fn query_correction_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let (topic, compared) = (request.text("topic")?, request.text("compareGroup")?);
+    let topic = request.text("topic")?;
+    let compared = request.text("compareGroup")?;
     let except: Vec<&str> = request.text_or_blank("filterGroups").split(',').collect();
     let offsets = &broker.metadata.offsets;
     let mut smallest = offsets.min_offsets(topic, &except);
@@ -227,7 +228,8 @@ pub(crate) fn query_subscription_by_consumer(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let (group, topic) = (request.text("group")?, request.text("topic")?);
+    let group = request.text("group")?;
+    let topic = request.text("topic")?;
     ok_json(&QuerySubscriptionResponseBody {
         group: group.to_owned(),
         subscription_data: subscription(broker, group, topic),
@@ -244,7 +246,8 @@ pub(crate) fn query_consume_time_span(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let (name, group) = (request.text("topic")?, request.text("group")?);
+    let name = request.text("topic")?;
+    let group = request.text("group")?;
     let topic = broker
         .metadata
         .topics
@@ -321,7 +324,8 @@ pub(crate) fn clone_group_offset(
 }
 
 fn clone_offsets(broker: &BrokerState, request: &RemotingCommand) -> RequestHandlerResult {
-    let (source, destination) = (request.text("srcGroup")?, request.text("destGroup")?);
+    let source = request.text("srcGroup")?;
+    let destination = request.text("destGroup")?;
     let topics = match request.text_or_blank("topic") {
         "" => broker.metadata.offsets.topics_of_group(source),
         topic => BTreeSet::from([topic.to_owned()]),
@@ -350,8 +354,10 @@ pub(crate) fn query_consume_queue(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let (topic, queue_id): (&str, i32) = (request.text("topic")?, request.number("queueId")?);
-    let (index, count): (i64, i32) = (request.number("index")?, request.number("count")?);
+    let topic: &str = request.text("topic")?;
+    let queue_id: i32 = request.number("queueId")?;
+    let index: i64 = request.number("index")?;
+    let count: i32 = request.number("count")?;
     let Some(queue) = broker.store.try_find_queue(topic, queue_id)? else {
         return Err(RequestError::system_error(format!(
             "{queue_id}@{topic} is not exist!"

@@ -47,7 +47,8 @@ impl ForwardedRequestOrigin for Arc<Connection> {
             } else if request.is_oneway() {
                 client.oneway(request);
             } else {
-                let (client, master) = (Arc::clone(&client), Arc::clone(master));
+                let client = Arc::clone(&client);
+                let master = Arc::clone(master);
                 runtime::task::spawn(async move {
                     if let Ok(response) = client.invoke(request.clone(), CLIENT_TIMEOUT).await {
                         master.send(&response.reply_to(&request));
@@ -209,20 +210,23 @@ fn forward(
     request: &RemotingRequestView<'_>,
     memory: MemoryReservation,
 ) {
-    let (mut command, reply) = (request.to_command(), request.reply_key());
+    let mut command = request.to_command();
+    let reply = request.reply_key();
     if matches!(command.code, code::PULL_MESSAGE | code::LITE_PULL_MESSAGE)
         && let Ok(pull) = PullHeader::parse(&request.header)
     {
         command = subscription::add_subscription(broker, connection, &pull, command);
     }
     let principal = &access::signer(broker, connection, principal, request);
-    let (code, empty) = (command.code, empty_poll_response(&command));
+    let code = command.code;
+    let empty = empty_poll_response(&command);
     let in_flight = if is_poll(code) { 0 } else { request.frame_len };
     connection.begin_waiting(in_flight);
     let response = link.send(broker, principal, command);
     let translate = namespace::response_translator(request);
     let refusal_policy = RefusalPolicy::of_connection(broker, connection, request);
-    let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
+    let broker = Arc::clone(broker);
+    let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
         let _memory = memory;
         let response = match (translate(response.await), empty) {

@@ -174,7 +174,8 @@ pub(crate) fn update_and_get_group_forbidden(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let (group, topic) = (request.text("group")?, request.text("topic")?);
+    let group = request.text("group")?;
+    let topic = request.text("topic")?;
     let groups = &broker.metadata.groups;
     if let Some(readable) = request.ext_bool("readable") {
         let auto_create = broker.node.config().auto_create_subscription_group;

@@ -71,7 +71,8 @@ pub(crate) fn get_lite_topic_info(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let header: GetLiteTopicInfoRequestHeader = request.header()?;
-    let (name, topic) = (&header.lite_topic, parent(broker, &header.parent_topic)?);
+    let name = &header.lite_topic;
+    let topic = parent(broker, &header.parent_topic)?;
     let queue = broker
         .store
         .light_queue(&lite::queue_name(topic.name(), name));
@@ -101,7 +102,8 @@ pub(crate) fn get_lite_client_info(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let header: GetLiteClientInfoRequestHeader = request.header()?;
-    let (topic, group) = (&header.parent_topic, &header.group);
+    let topic = &header.parent_topic;
+    let group = &header.group;
     parent(broker, topic)?;
     if with_bound_group(broker, group, |bound| bound.parent_topic != topic)? {
         let remark = format!("the group {group} is bound to another topic than {topic}");

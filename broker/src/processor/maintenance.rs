@@ -13,7 +13,8 @@ pub(crate) fn view_broker_stats_data(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let (name, key) = (request.text("statsName")?, request.text("statsKey")?);
+    let name = request.text("statsName")?;
+    let key = request.text("statsKey")?;
     match broker.node.stats.data(name, key) {
         Some(data) => ok_json(&data),
         None => Err(RequestError::system_error(format!(

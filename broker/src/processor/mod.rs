@@ -233,7 +233,8 @@ impl RequestDispatcher {
             };
             request = qualified_view.as_ref().unwrap_or(request);
         }
-        let (broker, forwarder) = (&self.broker_context.state, &mut local.forwarder);
+        let broker = &self.broker_context.state;
+        let forwarder = &mut local.forwarder;
         if !forwarder.is_bypassed(broker) {
             match forward::intercept(broker, connection, principal, forwarder, request, out) {
                 Interception::ServeLocally => {}
@@ -441,14 +442,17 @@ fn dispatch(
             });
         }
         RequestCodeHandler::Authorizing(serve) => {
-            let (state, principal) = (Arc::clone(broker), principal.clone());
+            let state = Arc::clone(broker);
+            let principal = principal.clone();
             serve_blocking(broker, connection, route, request, command, out, move |r| {
                 translate(serve(&state, &principal, r))
             });
         }
         RequestCodeHandler::Subscribing(serve) => {
             broker.clients.connections.insert(connection);
-            let (state, principal, id) = (Arc::clone(broker), principal.clone(), connection.id());
+            let state = Arc::clone(broker);
+            let principal = principal.clone();
+            let id = connection.id();
             serve_blocking(broker, connection, route, request, command, out, move |r| {
                 translate(serve(&state, id, &principal, r))
             });
@@ -464,7 +468,8 @@ fn dispatch(
             else {
                 return busy().write(request, out);
             };
-            let (state, asking) = (Arc::clone(broker), Arc::clone(connection));
+            let state = Arc::clone(broker);
+            let asking = Arc::clone(connection);
             let principal = match command.code {
                 code::SEND_REPLY_MESSAGE | code::SEND_REPLY_MESSAGE_V2 => {
                     access::signer(broker, connection, principal, request)
@@ -515,7 +520,8 @@ fn respond_after_metadata(
         return respond_inline(&reply, out);
     }
     let target = request.reply_key();
-    let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
+    let broker = Arc::clone(broker);
+    let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
         match broker.publish_metadata(level).await {
             Err(error) if must_be_durable => connection.send(&reply_to(&target, Err(error.into()))),

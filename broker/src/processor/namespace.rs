@@ -129,7 +129,8 @@ pub(super) fn warn_if_ignored(
 pub(super) fn response_translator(
     request: &RemotingRequestView<'_>,
 ) -> impl FnOnce(RequestHandlerResult) -> RequestHandlerResult + Send + use<> {
-    let (namespace, code) = (request.namespace().cloned(), request.header.code);
+    let namespace = request.namespace().cloned();
+    let code = request.header.code;
     move |response| match namespace {
         Some(namespace) => response.map(|response| namespace.strip_response(code, response)),
         None => response,

@@ -114,11 +114,13 @@ pub(super) fn pop(
         | PopAttemptOutcome::More
         | PopAttemptOutcome::Disk(_)
         | PopAttemptOutcome::Memory(_) => {
-            let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
+            let broker = Arc::clone(broker);
+            let connection = Arc::clone(connection);
             let deadline = asked.received_at + poll;
             let namespace = request.namespace().cloned();
             runtime::task::spawn(async move {
-                let (job, namespace) = (Arc::new(job), namespace.as_ref());
+                let job = Arc::new(job);
+                let namespace = namespace.as_ref();
                 wait(&broker, &connection, job, namespace, &asked, deadline).await;
             });
         }
@@ -192,7 +194,8 @@ fn check(
     lite_client_id: Option<&str>,
     (connection_id, quota_slots): (u64, &ConnectionQuotaPermits),
 ) -> Result<(ValidatedPopRequest, Duration), RequestError> {
-    let (group, topic) = (&header.consumer_group, &header.topic);
+    let group = &header.consumer_group;
+    let topic = &header.topic;
     let code = lite_client_id.map_or(request_code::POP_MESSAGE, |_| {
         request_code::POP_LITE_MESSAGE
     });
@@ -265,7 +268,9 @@ fn pop_response(
     namespace: Option<&Namespace>,
     reply: &OwnedRequestCorrelationFields,
 ) -> Bytes {
-    let (mut starts, mut offsets, mut counts) = (String::new(), String::new(), String::new());
+    let mut starts = String::new();
+    let mut offsets = String::new();
+    let mut counts = String::new();
     for part in &popped.batches {
         if job.lite_client.is_some() {
             push_lite_repeats(&mut counts, part);
@@ -431,7 +436,8 @@ pub(super) fn change_leases(
     let Some(memory) = broker.node.memory.requests.try_reserve_spare(weight) else {
         return connection.defer_request(BACKPRESSURE_PAUSE);
     };
-    let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
+    let broker = Arc::clone(broker);
+    let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
         let _memory = memory;
         leases::loaded(&broker).await;
@@ -619,7 +625,8 @@ fn batch(
     if body.acks.is_empty() {
         return Err(RequestError::new(response_code::NO_MESSAGE, "no messages"));
     }
-    let (mut all, mut bytes) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut bytes = 0;
     for ack in body.acks {
         let topic_kind = match &*ack.retry {
             "1" => PopSourceTopicKind::Retry,
@@ -630,16 +637,14 @@ fn batch(
             RequestError::system_error(format!("{:?} is no set of bits in base64", ack.bit_set))
         })?;
         let is_set = |at: &usize| bits[at / 8] & 1 << (at % 8) != 0;
-        let (queue, batch) = (
-            PopTopicKindAndQueueId {
-                topic_kind,
-                id: ack.queue_id,
-            },
-            PopBatchId {
-                start_offset: ack.start_offset,
-                pop_time: ack.pop_time,
-            },
-        );
+        let queue = PopTopicKindAndQueueId {
+            topic_kind,
+            id: ack.queue_id,
+        };
+        let batch = PopBatchId {
+            start_offset: ack.start_offset,
+            pop_time: ack.pop_time,
+        };
         let message = |at: usize| PoppedMessageId {
             queue,
             batch,
@@ -717,7 +722,8 @@ pub(crate) fn peek_message(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let header: PeekMessageRequestHeader = request.header()?;
-    let (group, topic) = (&*header.consumer_group, &*header.topic);
+    let group = &*header.consumer_group;
+    let topic = &*header.topic;
     let config = broker.node.config();
     let request =
         principal.authorize(ConsumeAuthorizationRequest::new(request.code, group, topic))?;
@@ -744,9 +750,11 @@ pub(super) async fn notification(
     principal: Principal,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
-    let (code, header) = (request.code, request.header::<NotificationRequestHeader>()?);
+    let code = request.code;
+    let header = request.header::<NotificationRequestHeader>()?;
     drop(request);
-    let (group, topic) = (&*header.consumer_group, &*header.topic);
+    let group = &*header.consumer_group;
+    let topic = &*header.topic;
     let order = header.order.unwrap_or(false);
     let attempt = order.then(|| header.attempt_id.as_deref().unwrap_or_default().into());
     let config = broker.node.config();
@@ -771,7 +779,8 @@ pub(crate) fn polling_info(
 ) -> RequestHandlerResult {
     let header: PollingInfoRequestHeader = request.header()?;
     topic_of(broker, &header.topic)?;
-    let (group, topic) = (&*header.consumer_group, &*header.topic);
+    let group = &*header.consumer_group;
+    let topic = &*header.topic;
     let waiting = broker
         .suspended_polls
         .waiting_pops(group, topic, header.queue_id);

@@ -36,11 +36,10 @@ pub(crate) fn query_message(
         request.number_or("maxNum", limit)?
     };
     let max_count = usize::try_from(asked.clamp(1, limit)).unwrap_or(1);
-    let (topic, key) = (required("topic")?, required("key")?);
-    let (begin, end) = (
-        request.number_or("beginTimestamp", 0)?,
-        request.number_or("endTimestamp", i64::MAX)?,
-    );
+    let topic = required("topic")?;
+    let key = required("key")?;
+    let begin = request.number_or("beginTimestamp", 0)?;
+    let end = request.number_or("endTimestamp", i64::MAX)?;
     let end_phy_offset = page_end(broker, request.text_or_blank("lastKey"))?;
     let is_tag = request.text_or_blank("indexType") == "T"
         && request.ext_bool(UNIQUE_KEY_QUERY) != Some(true);

@@ -54,7 +54,8 @@ pub(crate) async fn consume_message_directly(
     let offset = MessageId::parse(id)
         .ok_or_else(|| RequestError::system_error(format!("the message id {id} cannot be read")))?
         .phy_offset;
-    let (state, needs) = (Arc::clone(&broker), (request.code, AclActionSet::SUB));
+    let state = Arc::clone(&broker);
+    let needs = (request.code, AclActionSet::SUB);
     let group = request.text("consumerGroup")?.to_owned();
     let members = broker.clients.consumers.group(&group);
     let consumer = members.and_then(|members| members.find(request.text_or_blank("clientId")));
@@ -96,10 +97,8 @@ fn with_fields(request: &RemotingCommand, names: &[&str]) -> RemotingCommand {
 }
 
 async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> RequestHandlerResult {
-    let (group, client_id) = (
-        request.text("consumerGroup")?,
-        request.text_or_blank("clientId"),
-    );
+    let group = request.text("consumerGroup")?;
+    let client_id = request.text_or_blank("clientId");
     let member = broker
         .clients
         .consumers
@@ -151,7 +150,8 @@ pub(crate) async fn get_consumer_status(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
-    let (topic, group) = (request.text("topic")?, request.text("group")?);
+    let topic = request.text("topic")?;
+    let group = request.text("group")?;
     let only = request.text_or_blank("clientAddr");
     let members = broker
         .clients

@@ -128,7 +128,8 @@ async fn deliver(
     request: &RemotingCommand,
     passed_on: bool,
 ) -> Result<(), RequestError> {
-    let (from, give_up) = (principal.address(), Instant::now() + HEARTBEAT_WITHIN);
+    let from = principal.address();
+    let give_up = Instant::now() + HEARTBEAT_WITHIN;
     loop {
         let clients = &broker.clients;
         let connection = clients.producers.connection_of_client(client_id);

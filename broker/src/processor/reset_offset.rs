@@ -28,7 +28,8 @@ pub(crate) fn reset_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let (topic_name, group) = (request.text("topic")?, request.text("group")?);
+    let topic_name = request.text("topic")?;
+    let group = request.text("group")?;
     // A reset to a given offset needs no time.
     let timestamp: Option<i64> = request.optional_number("timestamp")?;
     tracing::info!(topic = topic_name, group, timestamp, "reset offsets");

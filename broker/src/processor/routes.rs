@@ -885,7 +885,8 @@ mod tests {
                 };
                 credentials.sign(&mut command);
             }
-            let (before, mut local) = (self.refusals(), RemotingConnectionState::default());
+            let before = self.refusals();
+            let mut local = RemotingConnectionState::default();
             // The second decision may use what was remembered of the first.
             for _ in 0..2 {
                 if is_typed {
@@ -1001,7 +1002,9 @@ mod tests {
 
     /// The row of a request that needs this.
     fn row_of(request: i32, on: &str, actions: &str) -> String {
-        let (topic, group, cluster) = (on.contains('T'), on.contains('G'), on.contains('C'));
+        let topic = on.contains('T');
+        let group = on.contains('G');
+        let cluster = on.contains('C');
         let on_names = topic || group;
         let by_name = [
             false,

@@ -65,7 +65,9 @@ fn table(context: &BrokerContext) -> BTreeMap<String, String> {
     let mut put = |key: &str, value: String| {
         table.insert(key.to_owned(), value);
     };
-    let (stats, store, store_stats) = (&broker.node.stats, &broker.store, broker.store.stats());
+    let stats = &broker.node.stats;
+    let store = &broker.store;
+    let store_stats = broker.store.stats();
     for key in ZEROS {
         put(key, "0".to_owned());
     }
@@ -124,7 +126,8 @@ fn table(context: &BrokerContext) -> BTreeMap<String, String> {
     put("getTransferredTps", stats.get_transferred_tps().to_string());
     put("getTransferedTps", stats.get_transferred_tps().to_string());
 
-    let (times, bytes) = (stats.put_total(), stats.put_size_total());
+    let times = stats.put_total();
+    let bytes = stats.put_size_total();
     put("putMessageTimesTotal", times.to_string());
     put("putMessageSizeTotal", bytes.to_string());
     put(
@@ -195,7 +198,8 @@ fn table(context: &BrokerContext) -> BTreeMap<String, String> {
             byte_text(store_stats.disk_free_bytes)
         ),
     );
-    let (min, max) = (store.min_phy_offset(), store.confirm_offset());
+    let min = store.min_phy_offset();
+    let max = store.confirm_offset();
     put(
         "commitLogMinOffset",
         if max == 0 {
@@ -264,7 +268,9 @@ fn put_time_distribution(latency: &LatencyHistogram) -> String {
 /// `[ 0 days, 1 hours, 2 minutes, 3 seconds ]`.
 fn runtime_text(time: Duration) -> String {
     let seconds = time.as_secs();
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
+    let days = seconds / 86_400;
+    let hours = seconds / 3600 % 24;
+    let minutes = seconds / 60 % 60;
     format!(
         "[ {days} days, {hours} hours, {minutes} minutes, {} seconds ]",
         seconds % 60

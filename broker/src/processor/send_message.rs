@@ -184,7 +184,8 @@ fn respond_when_registered(
     mut response: SendAck,
     topic: Arc<Topic>,
 ) {
-    let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
+    let broker = Arc::clone(broker);
+    let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
         match wait_for_new_topic(&broker, &topic).await {
             Some(topic_end) => response.end_phy_offset = response.end_phy_offset.max(topic_end),

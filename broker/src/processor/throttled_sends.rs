@@ -146,7 +146,8 @@ impl ThrottledSends {
         request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
-        let (broker, own) = (&dispatcher.broker_context.state, &mut local.throttled_sends);
+        let broker = &dispatcher.broker_context.state;
+        let own = &mut local.throttled_sends;
         let header = is_send(request.header.code).then(|| SendHeader::parse(&request.header).ok());
         let topic = header.flatten().and_then(|header| {
             let namespace = namespace::of_request(&dispatcher.broker_context, &request).ok()?;
@@ -199,7 +200,8 @@ impl ThrottledSends {
         request: &RemotingRequestView<'_>,
         delay: Option<Duration>,
     ) -> bool {
-        let (is_oneway, now) = (request.header.is_oneway(), Instant::now());
+        let is_oneway = request.header.is_oneway();
+        let now = Instant::now();
         let weight = request.frame_len + SEND_OVERHEAD_BYTES;
         let memory = match is_oneway {
             _ if delay.is_none() && self.bytes >= MAX_THROTTLED_BYTES => None,
@@ -240,7 +242,8 @@ pub(super) fn resume(
     local: &mut RemotingConnectionState,
     out: &mut BytesMut,
 ) {
-    let (broker, now) = (&dispatcher.broker_context.state, Instant::now());
+    let broker = &dispatcher.broker_context.state;
+    let now = Instant::now();
     let mut queues = std::mem::take(&mut local.throttled_sends.by_topic);
     let blocked = local.throttled_sends.current;
     if !connection.is_open() {

@@ -347,10 +347,8 @@ pub(crate) fn get_topic_stats_info(
         .ok_or_else(|| RequestError::topic_absent(name))?;
     broker.store.load_queues([name])?;
     let queue = |queue_id| -> Result<_, RequestError> {
-        let (min, max) = (
-            broker.store.min_offset(name, queue_id).max(0),
-            broker.store.max_offset(name, queue_id).max(0),
-        );
+        let min = broker.store.min_offset(name, queue_id).max(0);
+        let max = broker.store.max_offset(name, queue_id).max(0);
         let updated = if max > 0 {
             broker
                 .store

@@ -71,7 +71,8 @@ fn end_on_blocking_thread(
     ending: Authorized<EndTransactionRequest>,
     asked: DeferredResponseContext,
 ) -> bool {
-    let (state, connection) = (Arc::clone(broker), Arc::clone(connection));
+    let state = Arc::clone(broker);
+    let connection = Arc::clone(connection);
     broker
         .pools
         .admin_requests

@@ -143,7 +143,8 @@ fn unread_of(broker: &BrokerState, group: &str, topic: &str) -> i64 {
 /// compacted topic, they are a state that later consumers need.
 fn read_by_nobody(broker: &BrokerState, reading: &TopicsByConsumerGroup) -> BTreeMap<String, i64> {
     let read: BTreeSet<&String> = reading.values().flatten().collect();
-    let (topics, mut unread) = (&broker.metadata.topics, BTreeMap::new());
+    let topics = &broker.metadata.topics;
+    let mut unread = BTreeMap::new();
     for topic in topics.table().iter() {
         let name = topic.name().to_owned();
         // A group that reads a parent as an ordinary topic does not acknowledge its lite topics.
@@ -210,9 +211,7 @@ fn queues(broker: &BrokerState, topic: &str) -> impl Iterator<Item = i32> {
 
 fn range(broker: &BrokerState, topic: &str, queue_id: i32) -> (i64, i64) {
     let store = &broker.store;
-    let (min, max) = (
-        store.min_offset(topic, queue_id),
-        store.max_offset(topic, queue_id),
-    );
+    let min = store.min_offset(topic, queue_id);
+    let max = store.max_offset(topic, queue_id);
     (min.max(0), max.max(0))
 }

@@ -257,7 +257,8 @@ pub(super) fn revoke(
 ) -> RequestHandlerResult {
     let name = name_of(request.text("subject")?)?;
     let given = |name: &str| request.ext(name).filter(|text| !text.trim().is_empty());
-    let (kind, resource) = (given("policyType"), given("resource"));
+    let kind = given("policyType");
+    let resource = given("resource");
     edit(broker, name, |user| Ok(user.revoked(kind, resource)?))
 }
 

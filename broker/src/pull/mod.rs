@@ -93,7 +93,8 @@ struct PullResponseFrameWriter<'o> {
 
 impl<'o> PullResponseFrameWriter<'o> {
     fn begin(out: &'o mut BytesMut, job: &ValidatedPullRequest) -> Self {
-        let (min, max) = (job.queue.min_offset(), job.queue.max_offset());
+        let min = job.queue.min_offset();
+        let max = job.queue.max_offset();
         let next = job
             .queue_offset
             .saturating_add(job.max_message_count.into())
@@ -279,7 +280,8 @@ fn throttle(
         }
     };
     job.max_message_count = 1;
-    let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
+    let broker = Arc::clone(broker);
+    let connection = Arc::clone(connection);
     let runtime = broker.pools.admin_requests.runtime().clone();
     runtime.spawn(async move {
         tokio::time::sleep(COLD_PAUSE).await;
@@ -300,7 +302,8 @@ fn wait_for_room(
     bytes: usize,
 ) {
     let permit = Arc::clone(&broker.pools.waiting_pull_permits).try_acquire_owned();
-    let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
+    let broker = Arc::clone(broker);
+    let connection = Arc::clone(connection);
     let runtime = broker.pools.admin_requests.runtime().clone();
     runtime.spawn(async move {
         let room = async {
@@ -367,7 +370,8 @@ fn read_from_disk(
         "[OVERLOAD]too many reads from disk",
     )
     .reply_to(&job.reply_key());
-    let (reader, waiting) = (Arc::clone(broker), Arc::clone(connection));
+    let reader = Arc::clone(broker);
+    let waiting = Arc::clone(connection);
     let taken = broker.pools.cold_reads.run(move || {
         if !waiting.is_open() {
             return;
@@ -390,7 +394,8 @@ fn read_from_disk(
             && reader.node.config().cold_data_flow_control_enable
         {
             let clock = &reader.node.clock;
-            let (now, now_ms) = (clock.monotonic(), clock.now_ms());
+            let now = clock.monotonic();
+            let now_ms = clock.now_ms();
             reader.cold_reads.add(&job.group, result.total_bytes, now, now_ms);
         }
         let first_new = outlived_log(&job, &result)
@@ -435,7 +440,8 @@ fn run(
         None => forks::resume_offset(&job),
     };
     if let Some(target) = moved_to {
-        let (min_offset, max_offset) = (job.queue.min_offset(), job.queue.max_offset());
+        let min_offset = job.queue.min_offset();
+        let max_offset = job.queue.max_offset();
         PullResponseFrameWriter::begin(out, &job).finish(&response(
             &job,
             response_code::PULL_OFFSET_MOVED,
@@ -630,7 +636,8 @@ fn answer(
     if let Some(namespace) = &job.namespace {
         draft.strip_namespace(namespace);
     }
-    let (bytes, pool) = (draft.records_len(), &broker.node.memory.responses);
+    let bytes = draft.records_len();
+    let pool = &broker.node.memory.responses;
     let needs_no_room = if pool.is_under_pressure() {
         bytes == 0 || bytes <= SMALL_BYTES && !connection.is_congested()
     } else {

@@ -39,7 +39,8 @@ pub(crate) fn serve_pull(
     }
     job.admit_waiting()?;
     job.suspend_timeout = job.suspend_timeout.and_then(|time| time.checked_sub(delay));
-    let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
+    let broker = Arc::clone(broker);
+    let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
         tokio::time::sleep(delay).await;
         if connection.is_open() {

@@ -43,7 +43,9 @@ impl MessageQueryByTag<'_> {
         let code = tags_code(self.tag);
         let mut cursors = self.cursors(store)?;
         let mut candidates = BinaryHeap::new();
-        let (mut found, mut bytes, mut read) = (Vec::new(), 0, 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        let mut read = 0;
         loop {
             cursors.retain(|cursor| !cursor.unscanned_queue_offsets.is_empty());
             let newest = cursors

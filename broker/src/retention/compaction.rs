@@ -201,7 +201,8 @@ impl CompactionService {
             node,
             ..
         } = &*self.state;
-        let (begin, truncation_count) = (store.min_phy_offset(), store.truncation_count());
+        let begin = store.min_phy_offset();
+        let truncation_count = store.truncation_count();
         let log = store.confirm_offset().saturating_sub(begin);
         let copied = self.copied_bytes.load(Ordering::Relaxed);
         let is_roomy = store.stats().commit_log_disk_ratio < LOW_DISK_USAGE;

@@ -90,7 +90,8 @@ impl LiteTopicExpiryScanner {
         if !self.removals.is_empty() || !broker.pop_leases.is_loaded() {
             return Ok(());
         }
-        let (config, clock) = (broker.node.config(), &broker.node.clock);
+        let config = broker.node.config();
+        let clock = &broker.node.clock;
         let since = *self
             .serving_consumers_since
             .get_or_insert_with(|| clock.monotonic());

@@ -645,7 +645,8 @@ impl<'a> MessageAppender<'a> {
         appended: AppendResult,
         handle: Option<TransactionOrRecallHandle>,
     ) -> AppendedMessage<'a> {
-        let (broker, end) = (self.broker, appended.end_phy_offset);
+        let broker = self.broker;
+        let end = appended.end_phy_offset;
         let (level, code) = broker.send_ack_level(self.config, no_wait, handle.is_some(), end);
         AppendedMessage {
             topic,

@@ -131,7 +131,8 @@ impl History {
     }
 
     pub(super) fn reset(&mut self) {
-        let (group, queue) = (self.choose(&GROUPS), self.choose_queue());
+        let group = self.choose(&GROUPS);
+        let queue = self.choose_queue();
         self.reset_queue(group, queue);
     }
 
@@ -150,7 +151,8 @@ impl History {
     }
 
     pub(super) fn set_request_mode(&mut self) {
-        let (group, topic) = (self.choose(&GROUPS), self.choose(&TOPICS));
+        let group = self.choose(&GROUPS);
+        let topic = self.choose(&TOPICS);
         let mode = self.choose(&["POP", "PULL"]);
         let body = SetMessageRequestModeRequestBody {
             consumer_group: group.to_owned(),

@@ -70,7 +70,8 @@ impl History {
                 .property(property::TRAN_PREPARED_QUEUE_OFFSET)
                 .is_some()
             {
-                let (number, record) = (number_of(&half), position..position + bytes.len() as u64);
+                let number = number_of(&half);
+                let record = position..position + bytes.len() as u64;
                 copies.push(QueueEntry { number, record });
             }
         }
@@ -93,7 +94,8 @@ impl History {
 
     /// Checks that each queue has its numbering and all messages that have not expired.
     pub(super) fn check_queues(&self, store: &MessageStore) {
-        let (state, min) = (&self.model.state, store.min_phy_offset());
+        let state = &self.model.state;
+        let min = store.min_phy_offset();
         for queue @ (topic, queue_id) in all_queues() {
             let entries = state.queue(queue);
             let first = entries.partition_point(|entry| entry.record.end <= min);
@@ -145,7 +147,8 @@ impl History {
                     .then_some(Setting::PasswordOfUser(USER)),
             );
         for setting in settings {
-            let (value, allowed) = (value_of(broker, setting), self.model.state.values(setting));
+            let value = value_of(broker, setting);
+            let allowed = self.model.state.values(setting);
             assert!(
                 allowed.contains(&value),
                 "{setting:?} is {value:?}, not one of {allowed:?}"
@@ -270,7 +273,8 @@ impl History {
     }
 
     fn first_unpopped(&self, group: Name, topic: Name) -> Option<&QueueEntry> {
-        let (state, expired_below) = (&self.model.state, self.model.expired_below);
+        let state = &self.model.state;
+        let expired_below = self.model.expired_below;
         let mut entries = (0..MAX_QUEUES).flat_map(|id| state.queue((topic, id)));
         entries.find(|entry| state.must_pop(group, entry, expired_below))
     }
@@ -367,7 +371,8 @@ impl History {
         self.catch_up();
         assert!(self.pending.is_empty(), "a request is never answered");
         if let Some(slave) = &self.slave {
-            let (master, slave) = (&self.master().state, &slave.state);
+            let master = &self.master().state;
+            let slave = &slave.state;
             assert!(slave.state_log.is_attached());
             let from = master
                 .store

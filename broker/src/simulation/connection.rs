@@ -89,7 +89,8 @@ impl ConnectionEnds {
     fn serve(&mut self, mut request: RemotingCommand) -> i32 {
         self.next_opaque += 1;
         request.opaque = self.next_opaque;
-        let (frame, mut strict) = (request.to_frame(), Vec::new());
+        let frame = request.to_frame();
+        let mut strict = Vec::new();
         let (serialize_type, header, body) = split_frame(&frame[4..]).unwrap();
         let view = RemotingRequestView {
             header: self
@@ -102,7 +103,9 @@ impl ConnectionEnds {
             received: Instant::now(),
             namespaced: None,
         };
-        let (connection, local, mut out) = (&self.connection, &mut self.local, BytesMut::new());
+        let connection = &self.connection;
+        let local = &mut self.local;
+        let mut out = BytesMut::new();
         self.dispatcher.request(connection, local, view, &mut out);
         self.dispatcher.batch_end(connection, local, &mut out);
         connection.send_encoded(&out);

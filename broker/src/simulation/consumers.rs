@@ -38,7 +38,8 @@ fn receipt_handle(header: &PopMessageResponseHeader, record: &MessageRecordView)
     if let Some(handle) = record.property(property::POP_CK) {
         return std::str::from_utf8(handle).unwrap().parse().unwrap();
     }
-    let (queue_id, offset) = (record.queue_id, record.queue_offset);
+    let queue_id = record.queue_id;
+    let offset = record.queue_offset;
     let prefix = format!("0 {queue_id} ");
     let mut starts = header.start_offset_info.as_ref().unwrap().split(';');
     let start = starts
@@ -156,7 +157,8 @@ impl History {
 
     pub(super) fn pop(&mut self) {
         let group = self.choose(&[POP_GROUP, POP_GROUP, ORDERED_GROUP]);
-        let (topic, count) = (self.choose(&TOPICS), self.rng.i32(1..5));
+        let topic = self.choose(&TOPICS);
+        let count = self.rng.i32(1..5);
         let popped = self.pop_from(group, topic, count);
         self.popped.extend(popped);
     }
@@ -185,7 +187,8 @@ impl History {
         let header: PopMessageResponseHeader = response.header().unwrap();
         let mut popped: Vec<PoppedMessage> = Vec::new();
         for record in records(&response.body).map(Result::unwrap) {
-            let (number, now) = (number_of(&record), self.environment.time.latest_ms());
+            let number = number_of(&record);
+            let now = self.environment.time.latest_ms();
             self.model.state.check_redelivery(group, number, now);
             let handle = receipt_handle(&header, &record);
             if group == ORDERED_GROUP {
@@ -220,7 +223,8 @@ impl History {
         offset: i64,
         same_response: &[PoppedMessage],
     ) {
-        let (state, expired_below) = (&self.model.state, self.model.expired_below);
+        let state = &self.model.state;
+        let expired_below = self.model.expired_below;
         for entry in &state.queue(queue)[..offset as usize] {
             assert!(
                 !state.must_pop(group, entry, expired_below)
@@ -338,7 +342,8 @@ fn a_pop_whose_consumer_has_gone_passes_its_wake_up_on() {
         ..PopMessageRequestHeader::default()
     };
     let request = RemotingCommand::request(request_code::POP_MESSAGE).with_header(&header);
-    let (environment, master) = (&history.environment, history.master());
+    let environment = &history.environment;
+    let master = history.master();
     let mut response = master.connection.request(request);
     assert!(environment.poll(&mut response).is_none());
     let suspended_polls = &master.state.suspended_polls;

@@ -91,7 +91,8 @@ impl History {
             // A start takes longer than the interval of this step.
             slave.step(BackgroundStep::StateLog);
         }
-        let (environment, mode) = (&self.environment, self.environment.mode);
+        let environment = &self.environment;
+        let mode = self.environment.mode;
         let mut master = SimulatedBroker::start(environment, &self.master_volume, mode.master_role);
         let store = Arc::clone(&master.state.store);
         let mut copied = master.recovered_end..master.recovered_end;
@@ -270,7 +271,8 @@ impl History {
         self.step_slave(BackgroundStep::StateLog);
         let end = self.end_master();
         self.environment.time.advance(self.rng.i64(0..10_000));
-        let (slave, other) = (self.slave.as_mut().unwrap(), Arc::<OtherMaster>::default());
+        let slave = self.slave.as_mut().unwrap();
+        let other = Arc::<OtherMaster>::default();
         let client = slave.state.node.client();
         let merged = metadata_sync::merge_slave_progress(&slave.state, &client, &[]);
         self.environment.complete(merged);
@@ -383,7 +385,8 @@ impl History {
             return;
         }
         self.start_slave();
-        let (master, slave) = (self.master(), self.slave.as_ref().unwrap());
+        let master = self.master();
+        let slave = self.slave.as_ref().unwrap();
         let before = slave.state.store.written_offset();
         let aligned = self
             .environment

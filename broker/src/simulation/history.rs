@@ -224,7 +224,8 @@ impl History {
 
     /// Begins a paragraph of the trace.
     pub(super) fn announce(&mut self, name: &str) {
-        let (time, end) = (self.now_ms(), self.log_end());
+        let time = self.now_ms();
+        let end = self.log_end();
         self.trace.push(format!("{name} (time {time}, log {end})"));
     }
 
@@ -328,7 +329,8 @@ impl History {
 
     /// Returns whether the thread would go on at once.
     pub(super) fn step_master(&mut self, step: BackgroundStep) -> bool {
-        let (begin, min) = (self.log_end(), self.store().min_phy_offset());
+        let begin = self.log_end();
+        let min = self.store().min_phy_offset();
         let goes_on = self.master.as_mut().unwrap().step(step);
         if self.log_end() > begin {
             let end = self.log_end();

@@ -44,7 +44,8 @@ pub(super) fn ha_steps(broker: &SimulatedBroker, peer: Option<&SimulatedBroker>)
 /// Appends the bytes of another log up to this position, which may lie inside a record.
 pub(super) fn copy_log(from: &MessageStore, to: &MessageStore, until: u64) {
     while to.appended_offset() < until {
-        let (at, mut bytes) = (to.appended_offset(), Vec::new());
+        let at = to.appended_offset();
+        let mut bytes = Vec::new();
         from.read_range(at, (until - at) as usize, &mut bytes)
             .unwrap();
         to.append_raw(at, &bytes).unwrap();
@@ -127,7 +128,8 @@ impl SharedLink {
         let Some(link) = guard.as_ref().filter(|link| !link.is_stalled) else {
             return;
         };
-        let (from, to) = (&link.master.store, &link.slave.store);
+        let from = &link.master.store;
+        let to = &link.slave.store;
         if to.appended_offset() < from.min_phy_offset() {
             drop(guard);
             return self.close();

@@ -101,11 +101,10 @@ impl History {
     }
 
     pub(super) fn subscribe(&mut self) {
-        let (subscriber, queue) = (self.choose_subscriber(), self.choose(&LITE_QUEUES));
-        let (min, max) = (
-            self.store().min_offset(queue, 0),
-            self.store().max_offset(queue, 0),
-        );
+        let subscriber = self.choose_subscriber();
+        let queue = self.choose(&LITE_QUEUES);
+        let min = self.store().min_offset(queue, 0);
+        let max = self.store().max_offset(queue, 0);
         let value = self.rng.i64(0..4);
         let start = self.one_in(3).then(|| {
             self.choose(&[
@@ -136,7 +135,8 @@ impl History {
             self.popped.retain(|message| message.group != group);
             events.push(Event::Reset(group, (queue, 0), offset));
         }
-        let (action, option) = (LiteSubscriptionAction::PartialAdd, start.map(|s| s.0));
+        let action = LiteSubscriptionAction::PartialAdd;
+        let option = start.map(|s| s.0);
         self.change_subscriptions(subscriber, action, &[queue], option, events);
     }
 
@@ -171,7 +171,8 @@ impl History {
     }
 
     pub(super) fn pop_lite(&mut self) {
-        let (group, client) = (self.choose(&LITE_GROUPS), self.choose(&LITE_CLIENTS));
+        let group = self.choose(&LITE_GROUPS);
+        let client = self.choose(&LITE_CLIENTS);
         let count = self.rng.i32(1..5);
         // Only this step tells waiting consumers of a lease that has ended.
         let must_find = self.rng.bool();
@@ -239,7 +240,8 @@ impl History {
         } = response.header().unwrap();
         let mut popped: Vec<PoppedMessage> = Vec::new();
         for record in records(&response.body).map(Result::unwrap) {
-            let (number, now) = (number_of(&record), self.environment.time.latest_ms());
+            let number = number_of(&record);
+            let now = self.environment.time.latest_ms();
             let (name, offset) = lite::position(record.properties).unwrap();
             let mut queues = LITE_QUEUES.into_iter();
             let queue = queues.find(|queue| lite_topic_of(queue) == name).unwrap();

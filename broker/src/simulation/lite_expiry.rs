@@ -21,7 +21,8 @@ impl History {
     }
 
     pub(super) fn expire_lite_topics(&mut self) {
-        let (store, begin) = (self.store(), self.log_end());
+        let store = self.store();
+        let begin = self.log_end();
         let before = LITE_QUEUES.map(|q| (q, store.light_queue(q), store.cached_end_offset(q, 0)));
         let master = self.master.as_mut().unwrap();
         master.step(BackgroundStep::LiteExpiry);

@@ -111,7 +111,8 @@ fn histories_that_have_found_faults_pass() {
 #[test]
 fn a_seed_replays_exactly() {
     for seed in 0..24 {
-        let ((first, _), (second, _)) = (run(seed), run(seed));
+        let (first, _) = run(seed);
+        let (second, _) = run(seed);
         let difference = first.iter().zip(&second).find(|(a, b)| a != b);
         assert_eq!(difference, None, "seed {seed}");
         assert_eq!(first.len(), second.len(), "seed {seed}");

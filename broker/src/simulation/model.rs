@@ -340,7 +340,8 @@ impl ReferenceState {
             }),
             Event::Expired(topic) => self.expire(topic),
             Event::Continued(topic, offset) => {
-                let (number, record) = (0, 0..0);
+                let number = 0;
+                let record = 0..0;
                 let left_out = vec![QueueEntry { number, record }; offset as usize];
                 self.queues.insert((topic, 0), left_out);
                 self.expired.remove(topic);

@@ -220,7 +220,8 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
     };
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     let _inside = environment.runtime.enter();
-    let (addresses, on_damage) = ((address, port + 1), broker::OnDamagedStateLog::UseFiles);
+    let addresses = (address, port + 1);
+    let on_damage = broker::OnDamagedStateLog::UseFiles;
     let built = broker::build(settings, access, clock, store, addresses, on_damage);
     let (state, registration) = built.unwrap();
     // The name servers know every change at once.
@@ -236,7 +237,8 @@ impl SimulatedBroker {
     pub(super) fn start(environment: &Environment, volume: &Volume, role: BrokerRole) -> Self {
         let state = open_state(environment, volume, role);
         let recovered_end = state.store.appended_offset();
-        let (services, ha) = (BackgroundServices::new(&state), Arc::default());
+        let services = BackgroundServices::new(&state);
+        let ha = Arc::default();
         broker::start_background_services(&state, &services, &ha).unwrap();
         state.node.enter(BrokerLifecyclePhase::Running);
         let connection = SimulatedConnection::open(RequestDispatcher {
@@ -256,7 +258,8 @@ impl SimulatedBroker {
 
     /// Returns whether the thread would go on at once.
     pub(super) fn step(&mut self, step: BackgroundStep) -> bool {
-        let (state, services) = (&self.state, &self.services);
+        let state = &self.state;
+        let services = &self.services;
         let mut next = None;
         match step {
             BackgroundStep::Store(step) => state.store.step(step),

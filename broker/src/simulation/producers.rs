@@ -127,7 +127,8 @@ impl History {
     }
 
     pub(super) fn send_plain(&mut self) {
-        let (queue, draft) = (self.choose_queue(), self.draft(2_000));
+        let queue = self.choose_queue();
+        let draft = self.draft(2_000);
         self.send_draft(draft, queue, &[]);
     }
 
@@ -151,12 +152,14 @@ impl History {
     }
 
     pub(super) fn send_batch(&mut self) {
-        let (queue, count) = (self.choose_queue(), self.rng.usize(2..5));
+        let queue = self.choose_queue();
+        let count = self.rng.usize(2..5);
         self.send_batch_to(queue, count, 500);
     }
 
     pub(super) fn send_batch_to(&mut self, queue: QueueKey, count: usize, max_body_bytes: usize) {
-        let (mut body, mut numbers) = (Vec::new(), Vec::new());
+        let mut body = Vec::new();
+        let mut numbers = Vec::new();
         for _ in 0..count {
             let draft = self.draft(max_body_bytes);
             let message = BatchMessage {
@@ -174,7 +177,8 @@ impl History {
     }
 
     pub(super) fn send_with_level(&mut self) {
-        let (queue, level) = (self.choose_queue(), self.rng.usize(..DELAY_LEVELS_MS.len()));
+        let queue = self.choose_queue();
+        let level = self.rng.usize(..DELAY_LEVELS_MS.len());
         let draft = self.draft(800).with("DELAY", level + 1);
         let due = self.now_ms() + DELAY_LEVELS_MS[level];
         let sent = Event::Sent(queue.0, draft.number, due);

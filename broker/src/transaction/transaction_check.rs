@@ -172,7 +172,8 @@ impl TransactionCheckService {
             work.immune_half_messages.clear();
             // First wait until everything that was received from the previous master is in its
             // queues.
-            let (store, acks) = (&self.state.store, &self.state.pending_send_acks);
+            let store = &self.state.store;
+            let acks = &self.state.pending_send_acks;
             let is_complete = self
                 .state
                 .wait_written(store.appended_offset(), acks.epoch());
@@ -209,7 +210,8 @@ impl TransactionCheckService {
         } = &*self.state;
         let generation = half_messages.invalidate();
         let committed = |topic| {
-            let (min, max) = (store.min_offset(topic, 0), store.max_offset(topic, 0));
+            let min = store.min_offset(topic, 0);
+            let max = store.max_offset(topic, 0);
             metadata
                 .offsets
                 .query(GROUP, topic, 0)
@@ -308,7 +310,8 @@ impl TransactionCheckService {
     /// Copies the open half messages before this position to the end of the log, and moves the
     /// committed offsets behind them, so that retention goes on.
     fn release(&self, position: u64) -> Result<(), PutError> {
-        let (store, table) = (&self.state.store, &self.state.half_messages);
+        let store = &self.state.store;
+        let table = &self.state.half_messages;
         let end = store.max_offset(TRANS_HALF_TOPIC, 0);
         let mut batch = HalfMessageRequeueBatch::default();
         let mut from = 0;
@@ -474,7 +477,8 @@ impl TransactionCheckService {
     /// case if too many messages follow it, or if its part of the log will soon be deleted.
     fn is_left_behind(&self, offset: i64, phy_offset: u64, end: i64) -> bool {
         let store = &self.state.store;
-        let (oldest, newest) = (store.min_phy_offset(), store.confirm_offset());
+        let oldest = store.min_phy_offset();
+        let newest = store.confirm_offset();
         let log = newest.saturating_sub(oldest);
         end - offset > MAX_BEHIND
             || (log > 2 * store.segment_size() && phy_offset < oldest + log / 2)

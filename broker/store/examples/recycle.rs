@@ -46,7 +46,8 @@ fn fill(file: &File, len: u64, byte: u8) -> io::Result<()> {
 
 /// Creates the file. Returns its path and the time it took.
 fn prepare(kind: AllocationStrategy, dir: &Path, len: u64) -> io::Result<(PathBuf, Duration)> {
-    let (old, new) = (dir.join("old"), dir.join("new"));
+    let old = dir.join("old");
+    let new = dir.join("new");
     if matches!(kind, AllocationStrategy::Recycled) {
         fill(&open(&old)?, len, 0xA5)?;
     }
@@ -76,7 +77,8 @@ fn main() -> io::Result<()> {
     let mut args = std::env::args().skip(1);
     let dir = PathBuf::from(args.next().unwrap_or_else(|| ".".to_owned())).join("recycle-example");
     let mut number = |default: u64| args.next().and_then(|a| a.parse().ok()).unwrap_or(default);
-    let (len, appends) = (number(64) << 20, number(1_000));
+    let len = number(64) << 20;
+    let appends = number(1_000);
     fs::create_dir_all(&dir)?;
     println!(
         "{:10} {:>12} {:>12} {:>12}",

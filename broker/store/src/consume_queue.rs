@@ -119,7 +119,8 @@ impl ConsumeQueueStore {
         let mut topics = ConsumeQueueTable::new();
         // A truncated file is shorter than the others. So the longest of several files gives the
         // size.
-        let (mut looked_at, mut longest) = (0, 0);
+        let mut looked_at = 0;
+        let mut longest = 0;
         let list = |dir: &Path| -> Result<Vec<(String, PathBuf)>, StoreError> {
             let mut names = Vec::new();
             for entry in fs::read_dir(dir).map_err(|e| StoreError::io("list", dir, e))? {

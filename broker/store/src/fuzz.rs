@@ -32,10 +32,8 @@ const MAX_INDEX: u32 = 40;
 /// Parses one record.
 pub fn record(bytes: &[u8]) {
     let _ = record::store_timestamp(bytes);
-    let (checked, unchecked) = (
-        StoredRecord::parse(bytes, true),
-        StoredRecord::parse(bytes, false),
-    );
+    let checked = StoredRecord::parse(bytes, true);
+    let unchecked = StoredRecord::parse(bytes, false);
     let Some(record) = unchecked else {
         assert!(
             checked.is_none(),
@@ -151,7 +149,8 @@ pub fn queue(bytes: &[u8]) {
     let Ok(Some(queue)) = queues.find("t", 0) else {
         return;
     };
-    let (min, max) = (queue.min_offset(), queue.max_offset());
+    let min = queue.min_offset();
+    let max = queue.max_offset();
     assert!(0 <= min && min <= max, "{min}..{max}");
     for offset in min - 2..(max + 2).min(min + 100) {
         let mut read = Vec::new();
@@ -193,7 +192,8 @@ pub fn index(bytes: &[u8]) {
         _ => LastShutdownForIndexRecovery::PowerLost(u64::from(shape)),
     };
     let open = |stop| {
-        let (disk, clock) = (Arc::new(RealDisk), Arc::new(SystemClock));
+        let disk = Arc::new(RealDisk);
+        let clock = Arc::new(SystemClock);
         IndexService::open(dir.path().to_owned(), SLOTS, MAX_INDEX, disk, clock, stop)
     };
     let Ok(service) = open(stop) else { return };

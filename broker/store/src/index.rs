@@ -342,7 +342,8 @@ impl IndexFile {
         let runs = self
             .hash_slot_pages
             .chunk_by_mut(|a, b| is_dirty(a) == is_dirty(b));
-        let (mut at, mut bytes) = (0, Vec::new());
+        let mut at = 0;
+        let mut bytes = Vec::new();
         for pages in runs.flat_map(|run| run.chunks_mut(MAX_PAGES_PER_WRITE)) {
             if is_dirty(&pages[0]) {
                 bytes.clear();
@@ -456,7 +457,9 @@ impl IndexFile {
         slots.fill(0);
         self.header.hash_slot_count = 0;
         let mut bytes = vec![0; ENTRY * 4096];
-        let (mut number, mut last_phy, mut seconds) = (1, self.header.begin_phy_offset, 0);
+        let mut number = 1;
+        let mut last_phy = self.header.begin_phy_offset;
+        let mut seconds = 0;
         'entries: while number < count {
             let n = ((count - number) as usize).min(4096) * ENTRY;
             let n = read_full_at(&self.file, &mut bytes[..n], self.layout.entry_at(number))?

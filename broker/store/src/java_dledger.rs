@@ -109,7 +109,9 @@ impl JavaDLedgerStore {
         while first > 0 && !begins_java_entry(&store.log_files_with_start_offset[first].1)? {
             first -= 1;
         }
-        let (mut before_last, mut last, mut is_torn) = (None, None, false);
+        let mut before_last = None;
+        let mut last = None;
+        let mut is_torn = false;
         store.read_entries(first, |frame, body| {
             before_last = last.replace(*frame);
             // No checksum covers the properties, which a crash may have left unwritten.
@@ -208,7 +210,8 @@ impl JavaDLedgerStore {
         for (base, path) in &self.log_files_with_start_offset[first..] {
             let failed = |e| StoreError::io("read", path, e);
             let mut file = BufReader::with_capacity(LOG_BUFFER, File::open(path).map_err(failed)?);
-            let (mut position, end) = (*base, base + self.file_size);
+            let mut position = *base;
+            let end = base + self.file_size;
             while let Some(frame) =
                 read_entry(&mut file, position, end, &mut body).map_err(failed)?
             {

@@ -225,7 +225,8 @@ mod tests {
     #[test]
     fn it_behaves_like_a_map_and_forgets_removed_names() {
         let mut rng = fastrand::Rng::with_seed(1);
-        let (mut map, mut model) = (LightQueueMap::<u32>::default(), BTreeMap::new());
+        let mut map = LightQueueMap::<u32>::default();
+        let mut model = BTreeMap::new();
         for step in 0..20_000 {
             let prefix = ["%LMQ%", "%LMQ%$a$", "%LMQ%$b$c$", "%LMQ%$$"][rng.usize(..4)];
             let name = format!("{prefix}queue-{}", rng.u32(..50));

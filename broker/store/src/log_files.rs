@@ -206,7 +206,8 @@ impl ReadOnlyCommitLog {
     /// If the files of the log cannot be listed or read.
     pub fn min_phy_offset(&self) -> Result<u64, StoreError> {
         let bases = numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))?;
-        let (mut start, mut end) = (0, 0);
+        let mut start = 0;
+        let mut end = 0;
         for base in bases {
             let path = self.dir.join(file_name(base));
             let length = length_if_used(&path, base).map_err(|e| StoreError::io("read", &path, e));
@@ -299,7 +300,8 @@ fn last_record_of_file(path: &Path, base: u64) -> io::Result<Option<(u64, Vec<u8
     let length = file.metadata()?.len();
     let mut reader = io::BufReader::new(&file);
     let mut head: RecordHead = [0; _];
-    let (mut at, mut last) = (0, None);
+    let mut at = 0;
+    let mut last = None;
     while at + head.len() as u64 <= length {
         io::Read::read_exact(&mut reader, &mut head)?;
         let size = record_size(&head, base.saturating_add(at));
@@ -389,7 +391,8 @@ pub fn init_dledger_group(
     let disk = RealDisk;
     let log = CommitLogSegments::open(dir.to_owned(), segment_size, Arc::new(disk))?;
     let mut head = [0; FRAME_HEADER + STORE_TIMESTAMP_HEAD];
-    let (mut position, mut last) = (log.min_offset(), None::<RaftFrameHeader>);
+    let mut position = log.min_offset();
+    let mut last = None::<RaftFrameHeader>;
     let mut kept = None::<RaftFrameHeader>;
     while let Some(segment) = log.at(position).filter(|_| position < end) {
         let read = log.read(position, &mut head);
@@ -536,8 +539,10 @@ mod tests {
 
     #[test]
     fn a_log_with_parts_from_before_and_after_a_restore_is_restored_completely() {
-        let (old, new) = (raft_log(1, |frame| frame), raft_log(1, restored));
-        let (dir, end) = (tempfile::tempdir().unwrap(), old.len() as u64);
+        let old = raft_log(1, |frame| frame);
+        let new = raft_log(1, restored);
+        let dir = tempfile::tempdir().unwrap();
+        let end = old.len() as u64;
         let file = dir.path().join(file_name(0));
         for cut in 0..old.len() {
             for (first, second) in [(&old, &new), (&new, &old)] {
@@ -558,11 +563,9 @@ mod tests {
             normalize_dledger_log(&mut bytes);
             bytes
         };
-        let (old, new, other) = (
-            raft_log(1, |frame| frame),
-            raft_log(1, restored),
-            raft_log(2, restored),
-        );
+        let old = raft_log(1, |frame| frame);
+        let new = raft_log(1, restored);
+        let other = raft_log(2, restored);
         for start in 0..old.len() {
             for end in start..=old.len() {
                 let [old, new] = [&old, &new].map(|log| normalized(&log[start..end]));

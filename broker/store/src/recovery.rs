@@ -182,7 +182,8 @@ pub(crate) fn unit(arrival: &DispatchedMessage) -> CqUnit {
 /// back, which only look older than the checkpoint.
 fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Result<u64, StoreError> {
     let safe = checkpoint.safe_timestamp();
-    let (mut older, mut latest) = (Vec::new(), i64::MIN);
+    let mut older = Vec::new();
+    let mut latest = i64::MIN;
     for segment in log.all().iter().filter(|s| !s.is_missing) {
         let mut head = [0; record::STORE_TIMESTAMP_HEAD];
         let Some(first) = first_record(log, segment.base_offset)? else {
@@ -302,7 +303,8 @@ pub(crate) fn recover(
         }
     }
 
-    let (own, trusted) = (&known.recovery_checkpoint, known.complete_offsets());
+    let own = &known.recovery_checkpoint;
+    let trusted = known.complete_offsets();
     let queues_rebuilt = known.queue_count == 0 || known.lacks_queues() || known.is_other_log;
     if let Some(own) = own.as_ref().filter(|_| known.lacks_queues()) {
         tracing::warn!(

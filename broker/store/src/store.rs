@@ -573,7 +573,8 @@ impl MessageStore {
         interval: Duration,
         round: fn(&MessageStore),
     ) -> Result<(), StoreError> {
-        let (store, signals) = (Arc::downgrade(self), self.signals.clone());
+        let store = Arc::downgrade(self);
+        let signals = self.signals.clone();
         let body = move || {
             while !signals.stop.load(Ordering::Acquire) {
                 signal(&signals).wait(interval);
@@ -986,7 +987,8 @@ impl MessageStore {
             self.expect_no_queues(&mut checkpoint)?;
         }
         let restarted = {
-            let (_writer, _append) = (self.writer.lock(), self.append_state.lock());
+            let _writer = self.writer.lock();
+            let _append = self.append_state.lock();
             match is_outdated() {
                 Ok(true) => self.queues.restart_queue(&queue, end),
                 other => other.map(drop),

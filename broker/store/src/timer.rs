@@ -330,7 +330,8 @@ impl TimerIndex {
             Err(e) => return Err(e),
         };
         let mut buffer = vec![0; UNIT * READ_UNITS.min(units as usize)];
-        let (mut at, mut damaged) = (0, 0);
+        let mut at = 0;
+        let mut damaged = 0;
         while at < units {
             let want = UNIT * READ_UNITS.min((units - at) as usize);
             let read = read_full_at(&file, &mut buffer[..want], at * UNIT as u64)?;
@@ -414,7 +415,8 @@ impl TimerIndex {
         ) else {
             return Ok(());
         };
-        let (cached, entry_count) = (span.unrepeated_entries.take(), span.entry_count);
+        let cached = span.unrepeated_entries.take();
+        let entry_count = span.entry_count;
         let Some(newest) = span.newest.filter(|newest| first <= newest.phy_offset) else {
             return Ok(());
         };

@@ -141,7 +141,8 @@ pub(crate) async fn read_all(address: &str) -> FoundMessages {
     let admin = harness::admin_client("");
     let mut found = FoundMessages::new();
     for queue in 0..QUEUES {
-        let (mut offset, max) = (0, admin.max_offset(address, TOPIC, queue).await.unwrap());
+        let mut offset = 0;
+        let max = admin.max_offset(address, TOPIC, queue).await.unwrap();
         while offset < max {
             let pulled = admin.pull(address, TOPIC, queue, offset, BATCH).await;
             let (messages, header) = pulled.unwrap();

@@ -42,7 +42,8 @@ impl OrderedProducer {
 
     /// Waits for further responses, and for at least this long.
     pub(crate) async fn go_on(&self, time: Duration) {
-        let (target, began) = (self.count.load(Ordering::Relaxed) + 50, Instant::now());
+        let target = self.count.load(Ordering::Relaxed) + 50;
+        let began = Instant::now();
         eventually("more sends", async || {
             self.count.load(Ordering::Relaxed) >= target && began.elapsed() >= time
                 || self.task.is_finished()

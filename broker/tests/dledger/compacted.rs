@@ -32,7 +32,8 @@ async fn the_newest_message_of_each_key_stays_on_all_members() {
     let client = RemotingClient::default();
     let mut expected = BTreeMap::new();
     for n in 0..2 * KEYS {
-        let (key, value) = (format!("k{}", n % KEYS), format!("value {n}"));
+        let key = format!("k{}", n % KEYS);
+        let value = format!("value {n}");
         let properties = format!("KEYS\u{1}{key}\u{2}INNER_MULTI_DISPATCH\u{1}{LIGHT}\u{2}");
         let request = message(&value)
             .with_ext("topic", STATE)
@@ -76,7 +77,8 @@ async fn the_newest_message_of_each_key_stays_on_all_members() {
     cluster.nodes[leader].kill();
     let next = cluster.taking().await;
     let address = &cluster.nodes[next].address;
-    let (mut state, max) = (BTreeMap::new(), cluster.admin.max_offset(address, STATE, 0));
+    let mut state = BTreeMap::new();
+    let max = cluster.admin.max_offset(address, STATE, 0);
     let max = max.await.unwrap();
     eventually("only the copies to be left", async || {
         let min = cluster.admin.min_offset(address, STATE, 0).await;

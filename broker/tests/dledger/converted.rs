@@ -92,7 +92,8 @@ async fn read_queue(
 
 /// Waits until this member has the topics and the group. The first leader appends them to the log.
 async fn has_metadata(cluster: &DLedgerCluster, at: usize) {
-    let (admin, address) = (&cluster.admin, &cluster.nodes[at].address);
+    let admin = &cluster.admin;
+    let address = &cluster.nodes[at].address;
     for (name, queues) in [("Orders", 4), ("Early", 1), ("Later", 1), ("Unused", 3)] {
         eventually(name, async || {
             let topic = admin.topic_config(address, name).await.unwrap();
@@ -109,13 +110,15 @@ async fn has_metadata(cluster: &DLedgerCluster, at: usize) {
 
 /// Checks on one member the messages from `log_start` on, and the consumer offsets.
 async fn check(cluster: &DLedgerCluster, at: usize, java: &JavaGroup, log_start: i64) {
-    let (admin, address) = (&cluster.admin, &cluster.nodes[at].address);
+    let admin = &cluster.admin;
+    let address = &cluster.nodes[at].address;
     cluster.shows_all(at).await;
     let mut expected = BTreeMap::<_, BTreeMap<_, _>>::new();
     for line in java.acknowledged.lines() {
         let words: Vec<&str> = line.split(' ').collect();
         let queue = expected.entry((words[0], words[1].parse::<i32>().unwrap()));
-        let (queue, id) = (queue.or_default(), MessageId::parse(words[3]).unwrap());
+        let queue = queue.or_default();
+        let id = MessageId::parse(words[3]).unwrap();
         if id.phy_offset >= log_start {
             queue.insert(words[2].parse::<i64>().unwrap(), (words[4].to_owned(), id));
         }

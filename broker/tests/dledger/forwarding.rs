@@ -61,7 +61,8 @@ async fn planned_changes_cost_no_send_and_keep_the_order_and_a_master_in_the_rou
     cluster.known_as_master(first).await;
     let producer = OrderedProducer::start(&cluster.nodes[first].address);
     let stop = Arc::new(AtomicBool::new(false));
-    let (admin, stopped) = (cluster.admin.clone(), Arc::clone(&stop));
+    let admin = cluster.admin.clone();
+    let stopped = Arc::clone(&stop);
     let router = runtime::task::spawn(async move {
         while !stopped.load(Ordering::Relaxed) {
             let route = admin.topic_route(TOPIC).await.unwrap().unwrap();
@@ -74,7 +75,8 @@ async fn planned_changes_cost_no_send_and_keep_the_order_and_a_master_in_the_rou
         producer.go_on(Duration::ZERO).await;
         eventually("the transfer", async || {
             let leader = cluster.leader(|_| true).await;
-            let (from, to) = (&cluster.nodes[leader].address, &cluster.nodes[next].name);
+            let from = &cluster.nodes[leader].address;
+            let to = &cluster.nodes[next].name;
             let _ = cluster
                 .admin
                 .dledger_transfer_leadership(from, Some(to))
@@ -102,7 +104,8 @@ async fn a_follower_serves_producers_and_consumers_as_the_master_does() {
     let dir = tempfile::tempdir().unwrap();
     let more = "transactionCheckInterval=100\ntransactionTimeOut=0\ntransactionCheckMax=1000000\n";
     let (cluster, leader) = group(&dir, more).await;
-    let (master, follower) = (client(&cluster, leader), client(&cluster, (leader + 1) % 3));
+    let master = client(&cluster, leader);
+    let follower = client(&cluster, (leader + 1) % 3);
     follower.answers(|_| Some(RemotingCommand::response(response_code::SUCCESS)));
     let producers = r#""producerDataSet":[{"groupName":"P"}]"#;
     served(&follower, heartbeat("p", producers)).await;

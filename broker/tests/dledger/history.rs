@@ -170,7 +170,8 @@ async fn send_on(
         }
         let body = format!("{sender}-{n} {}", "x".repeat(200));
         let to = only.unwrap_or_else(|| recorded.to.load(Ordering::Relaxed));
-        let (began, life) = (Instant::now(), recorded.life(to));
+        let began = Instant::now();
+        let life = recorded.life(to);
         let response = client
             .invoke(&members[to], message(&body), CALL_LIMIT)
             .await;
@@ -228,7 +229,8 @@ async fn read_on(member: String, at: usize, recorded: Arc<RecordedHistory>) {
         }
         tokio::time::sleep(PAUSE).await;
         let queue = (n % i64::from(QUEUES)) as i32;
-        let (began, life) = (Instant::now(), recorded.life(at));
+        let began = Instant::now();
+        let life = recorded.life(at);
         let Ok(end) = admin.max_offset(&member, TOPIC, queue).await else {
             continue;
         };

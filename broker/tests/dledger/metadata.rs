@@ -38,7 +38,9 @@ enum MetadataOperation {
 
 impl MetadataOperation {
     fn some(random: &mut fastrand::Rng) -> Self {
-        let (what, name, number) = (random.u8(..10), random.u64(..NAMES), random.i32(1..=200));
+        let what = random.u8(..10);
+        let name = random.u64(..NAMES);
+        let number = random.i32(1..=200);
         match what {
             0..3 => Self::Topic(format!("topic-{name}"), number),
             3..5 => Self::NoTopic(format!("topic-{name}")),
@@ -208,7 +210,8 @@ async fn leaders_die_at_once(flush: &str) {
         let last = MetadataOperation::some(&mut random);
         let client = harness::admin_client("");
         let asked = runtime::task::spawn({
-            let (last, address) = (last.clone(), address.clone());
+            let last = last.clone();
+            let address = address.clone();
             async move { last.ask(&client, &address).await.is_ok() }
         });
         cluster.nodes[leader].kill();
@@ -559,7 +562,8 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
     moved.await.unwrap();
     let followers: Vec<usize> = (0..3).filter(|at| *at != leader).collect();
     for at in &followers {
-        let (admin, address) = (&cluster.admin, &cluster.nodes[*at].address);
+        let admin = &cluster.admin;
+        let address = &cluster.nodes[*at].address;
         eventually("a follower copies the tables", async || {
             let topic = admin.topic_config(address, "Made").await;
             let groups = admin.subscription_groups(address).await;
@@ -584,7 +588,8 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
     cluster.nodes[leader].kill();
     let new = cluster.leader(|_| true).await;
     cluster.nodes[leader].start();
-    let (admin, address) = (&cluster.admin, &cluster.nodes[new].address);
+    let admin = &cluster.admin;
+    let address = &cluster.nodes[new].address;
     let known = admin.topic_config(address, "Made").await.unwrap();
     assert_eq!(known.map(|t| t.read_queue_nums), Some(3));
     let offset = admin.consumer_offset(address, GROUP, "Made", 1).await;
@@ -612,7 +617,8 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
 fn to_queue(queue: &str, topic: &str, body: &str) -> RemotingCommand {
     let mut message = message(body);
     for (field, value) in [("topic", topic), ("queueId", queue)] {
-        let (field, value) = (field.to_owned(), value.to_owned());
+        let field = field.to_owned();
+        let value = value.to_owned();
         message.ext_fields.insert(field, value);
     }
     message
@@ -710,7 +716,8 @@ async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
     })
     .await;
     let noted = || fs::read(store.join("offsets")).ok();
-    let (before, mut sent) = (noted(), 1);
+    let before = noted();
+    let mut sent = 1;
     eventually("it noted how far its queues reach", async || {
         send(sent).await;
         sent += 1;
@@ -727,7 +734,8 @@ async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
     eventually(
         "it shows everything from the first message on",
         async || {
-            let (admin, address) = (&cluster.admin, &cluster.nodes[follower].address);
+            let admin = &cluster.admin;
+            let address = &cluster.nodes[follower].address;
             let pulled = admin.pull(address, NAME, 0, 0, 1).await;
             let first =
                 pulled.is_ok_and(|(found, _)| found.first().is_some_and(|m| m.body == b"0"));

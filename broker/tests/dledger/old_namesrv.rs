@@ -50,7 +50,8 @@ impl RemotingService for OldNameServer {
         let command = request.to_command();
         let field = |name: &str| command.ext(name).map(str::to_owned).unwrap_or_default();
         let mut known = self.0.lock().unwrap();
-        let (id, address) = (field("brokerId").parse().unwrap_or(-1), field("brokerAddr"));
+        let id = field("brokerId").parse().unwrap_or(-1);
+        let address = field("brokerAddr");
         match command.code {
             request_code::REGISTER_BROKER => {
                 known.addresses.retain(|i, a| *i == id || *a != address);
@@ -80,7 +81,8 @@ async fn a_name_server_of_4_x_keeps_the_new_master_when_the_old_one_stops() {
     let dir = tempfile::tempdir().unwrap();
     let listener = UnregisteredTcpListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
     let address = listener.local_addr().unwrap();
-    let (names, stop) = (Arc::new(OldNameServer::default()), CancellationToken::new());
+    let names = Arc::new(OldNameServer::default());
+    let stop = CancellationToken::new();
     let serving = server::serve(
         listener.register().unwrap(),
         ServerConfig::default(),

@@ -261,7 +261,8 @@ async fn a_follower_that_is_cut_off_in_whole_or_in_part_disturbs_nobody() {
     let before = group.term().await;
     for kind in 0..5 {
         let leader = group.leader().await;
-        let (follower, other) = ((leader + 1) % MEMBERS, (leader + 2) % MEMBERS);
+        let follower = (leader + 1) % MEMBERS;
+        let other = (leader + 2) % MEMBERS;
         match kind {
             0 => group.network.isolate(follower),
             1 => group.network.cut(leader, follower),
@@ -330,7 +331,8 @@ async fn whatever_happens_to_network_and_members_nothing_acknowledged_is_lost_an
  {
     let mut rng = fastrand::Rng::new();
     let mut group = PartitionFixture::start(["SYNC_FLUSH", "ASYNC_FLUSH"][rng.usize(..2)]).await;
-    let (mut dead, mut stopped) = (None, None);
+    let mut dead = None;
+    let mut stopped = None;
     let end = Instant::now() + Duration::from_secs(5);
     while Instant::now() < end {
         let one = rng.usize(..MEMBERS);

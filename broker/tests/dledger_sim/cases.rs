@@ -347,7 +347,8 @@ fn a_follower_that_cannot_read_a_term_stops_and_keeps_its_entries() {
         let incarnation = world.member(leader).hard_state().incarnation;
         let member = world.member(follower);
         let status = member.status();
-        let (term, previous) = (status.role.term, status.last_index);
+        let term = status.role.term;
+        let previous = status.last_index;
         let message = |kind| RaftPeerMessage {
             term,
             from_incarnation: incarnation,
@@ -515,7 +516,8 @@ fn a_successor_that_is_late_leaves_no_record_in_doubt() {
     let (mut world, leader) = group(3, true);
     world.resting = true;
     world.for_ms(500);
-    let (doubtful, to) = (world.count.doubtful, others(&world, leader)[0]);
+    let doubtful = world.count.doubtful;
+    let to = others(&world, leader)[0];
     world.freeze(to, 800);
     assert_eq!(world.member(leader).transfer(to), Ok(()));
     world.on(leader, |m| m.propose_pending());

@@ -183,7 +183,9 @@ fn what_the_core_costs_an_entry() {
         };
         (lead, messages) = Default::default();
         let mut position = members[leader].log().end();
-        let (begin, used, mut entries) = (Instant::now(), cpu(), 0_u64);
+        let begin = Instant::now();
+        let used = cpu();
+        let mut entries = 0_u64;
         while begin.elapsed().as_secs_f64() < SECONDS {
             let own = cpu();
             for _ in 0..batch {

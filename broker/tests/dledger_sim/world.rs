@@ -386,7 +386,8 @@ impl Simulation {
         )
         .expect("a member starts on what a crash left");
         node.conf = member.status().membership;
-        let (life, standing) = (node.life, member.hard_state().data_loss_state);
+        let life = node.life;
+        let standing = member.hard_state().data_loss_state;
         node.member = Some(member);
         self.say(|_| format!("n{id} starts, {standing:?}"));
         let first = self.random.below(TICK_MS);
@@ -913,7 +914,8 @@ impl Simulation {
         }
         drop(disk);
         node.writing = true;
-        let (life, stalled) = (node.life, node.stalled_until.saturating_sub(self.now));
+        let life = node.life;
+        let stalled = node.stalled_until.saturating_sub(self.now);
         let wait = stalled + self.random.below(3);
         self.at(wait, SimEvent::Write(id, life));
     }
@@ -1051,7 +1053,9 @@ impl Simulation {
             return;
         };
         let disk = node.disk.borrow();
-        let (flushed, written, appended) = (disk.flushed, disk.written, disk.appended());
+        let flushed = disk.flushed;
+        let written = disk.written;
+        let appended = disk.appended();
         assert!(
             flushed <= written && written <= appended,
             "n{id}: {flushed} {written} {appended}"

@@ -64,7 +64,8 @@ impl Application {
             if self.is_stopping.load(Ordering::Relaxed) {
                 return;
             }
-            let (body, is_half) = (format!("{n} {}", &kind[..4]), kind.starts_with("TRAN"));
+            let body = format!("{n} {}", &kind[..4]);
+            let is_half = kind.starts_with("TRAN");
             let properties = format!("UNIQ_KEY\u{1}U{n}\u{2}{kind}\u{2}");
             let now = runtime::time::unix_ms();
             // The stream's chunks then end inside of records.
@@ -84,7 +85,8 @@ impl Application {
                     ("commitLogOffset", &position),
                     ("commitOrRollback", "8"),
                 ];
-                let (commit, begun) = (request(code::END_TRANSACTION, &fields), Instant::now());
+                let commit = request(code::END_TRANSACTION, &fields);
+                let begun = Instant::now();
                 while self.call(commit.clone()).await.is_none() {
                     assert!(begun.elapsed() < TIMEOUT, "the commit is refused");
                 }
@@ -109,7 +111,8 @@ impl Application {
             let Some(popped) = self.call(pop).await else {
                 continue;
             };
-            let (time, lists) = (popped.ext("popTime").unwrap(), popped.ext("msgOffsetInfo"));
+            let time = popped.ext("popTime").unwrap();
+            let lists = popped.ext("msgOffsetInfo");
             let mut lists = lists.unwrap_or_default().split(';');
             let offsets = lists.find_map(|list| list.strip_prefix("0 0 "));
             let offsets: Vec<_> = offsets.iter().flat_map(|list| list.split(',')).collect();
@@ -128,8 +131,10 @@ impl Application {
 }
 
 async fn bodies(group: &FailoverGroup, at: usize) -> Vec<String> {
-    let (admin, address) = (&group.admin, &group.members[at].address);
-    let (mut bodies, end) = (Vec::new(), admin.max_offset(address, TOPIC, 0).await);
+    let admin = &group.admin;
+    let address = &group.members[at].address;
+    let mut bodies = Vec::new();
+    let end = admin.max_offset(address, TOPIC, 0).await;
     while (bodies.len() as i64) < *end.as_ref().unwrap() {
         let pulled = admin.pull(address, TOPIC, 0, bodies.len() as i64, 32).await;
         let messages = pulled.unwrap().0.into_iter();

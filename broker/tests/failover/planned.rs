@@ -56,7 +56,8 @@ impl ProxiedPair {
 
     /// Holds the replication, and sends messages that only the master gets.
     async fn outrun_slave(&self, master: usize) -> AcknowledgedMessages {
-        let (client, mut acknowledged) = (self.group.client(master), AcknowledgedMessages::new());
+        let client = self.group.client(master);
+        let mut acknowledged = AcknowledgedMessages::new();
         for number in 0..50 {
             let body = number.to_string();
             let response = client.send(message(&body)).await;

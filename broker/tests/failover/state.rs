@@ -100,7 +100,8 @@ async fn a_slave_that_is_behind_is_promoted_only_with_the_loss_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let mut group = FailoverGroup::start(dir.path(), 2, PREFERRED).await;
     let old = group.settled().await;
-    let (new, client) = (1 - old, group.client(old));
+    let new = 1 - old;
+    let client = group.client(old);
     client.produce(TOPIC, 0, "kept", "").await;
     group.members[new].kill();
     group.in_sync(&[old]).await;
@@ -167,7 +168,8 @@ async fn controller_mode_is_turned_on_and_off_with_the_messages_kept() {
             group.known_as_master(1).await;
             1
         };
-        let (client, body) = (group.client(master), round.to_string());
+        let client = group.client(master);
+        let body = round.to_string();
         eventually("the message is stored", async || {
             let response = client
                 .send(send_request(TOPIC, 0, 4, "", body.as_bytes()))

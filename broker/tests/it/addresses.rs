@@ -54,7 +54,8 @@ async fn a_broker_joins_a_new_name_server_and_leaves_one_that_is_no_longer_liste
         TestCluster::start_with(|config| config.namesrv_resolve_interval_ms = 600_000).await;
     let directory = tempfile::tempdir().unwrap();
     let second = name_server(directory.path()).await;
-    let (old, new) = (cluster.name_server.address(), second.address());
+    let old = cluster.name_server.address();
+    let new = second.address();
     let at_new = harness::admin_client_on(cluster.client.clone(), new.to_string());
 
     update(&cluster, format!("namesrvAddr={old};{new}")).await;

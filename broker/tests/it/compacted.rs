@@ -32,7 +32,8 @@ fn key(key: &str) -> String {
 /// What a reader knows that reads a queue from its start.
 async fn state(admin: &RecordingClient, broker: &Broker, queue: i32) -> BTreeMap<String, String> {
     let store = &broker.state.store;
-    let (mut next, mut state) = (store.min_offset(TOPIC, queue), BTreeMap::new());
+    let mut next = store.min_offset(TOPIC, queue);
+    let mut state = BTreeMap::new();
     while next < store.max_offset(TOPIC, queue) {
         let response = admin.pull("G", TOPIC, queue, next).await;
         for record in records(&response.body) {
@@ -86,7 +87,8 @@ async fn the_newest_message_of_each_key_outlives_its_file() {
     }
     let mut expected = BTreeMap::new();
     for n in 0..600 {
-        let (name, value) = (format!("order {}", n % 200), format!("value {n}"));
+        let name = format!("order {}", n % 200);
+        let value = format!("value {n}");
         rig.admin.produce(TOPIC, 1, &value, &key(&name)).await;
         expected.insert(name, value);
     }
@@ -152,7 +154,8 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
     admin.create_group("G").await;
     let mut expected = BTreeMap::new();
     for n in 0..50 {
-        let (name, value) = (n.to_string(), format!("value {n}"));
+        let name = n.to_string();
+        let value = format!("value {n}");
         admin.produce(TOPIC, 0, &value, &key(&name)).await;
         expected.insert(name, value);
     }

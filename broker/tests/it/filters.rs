@@ -147,7 +147,8 @@ async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
 async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(small_config(directory.path())).await;
-    let (client, producer) = (TestClient::of(&broker), TestClient::of(&broker));
+    let client = TestClient::of(&broker);
+    let producer = TestClient::of(&broker);
     producer.call(order(1, b"-")).await;
     let waiting = client.call(sql(1, "price BETWEEN 5 AND 6 AND region = 'eu'", 60_000));
     let sends = async {
@@ -199,7 +200,9 @@ async fn a_pull_through_many_unwanted_messages_goes_on_and_misses_none() {
         queue.max_offset() == MESSAGES as i64
     })
     .await;
-    let (mut found, mut offset, mut pulls) = (Vec::new(), 0, 0);
+    let mut found = Vec::new();
+    let mut offset = 0;
+    let mut pulls = 0;
     while offset < MESSAGES as i64 {
         let expression = "price IN ('3', '2500', '7001', '11999') OR price = 7000.0";
         let response = client.call(sql(offset, expression, 0)).await;

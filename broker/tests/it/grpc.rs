@@ -721,7 +721,8 @@ async fn endpoints(client: &GrpcTestClient, topic: &str) -> Result<Vec<String>, 
 async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
     let directory = tempfile::tempdir().unwrap();
     let names = name_server(directory.path()).await;
-    let (inside, outside) = (free_port(), free_port());
+    let inside = free_port();
+    let outside = free_port();
     let broker = start_broker(BrokerConfig {
         namesrv_addr: names.address().to_string(),
         broker_ip1: "127.0.0.1".to_owned(),
@@ -922,7 +923,8 @@ async fn a_client_that_does_not_read_loses_its_memory_when_others_need_it() {
         ..GrpcTestClient::connect(port, "client").await
     };
     let codec = ProstCodec::<ReceiveMessageRequest, ReceiveMessageResponse>::default();
-    let (mut grpc, request) = (client.grpc().await, client.request(poll("G", "T")));
+    let mut grpc = client.grpc().await;
+    let request = client.request(poll("G", "T"));
     let _unread = grpc
         .server_streaming(request, path("ReceiveMessage"), codec)
         .await

@@ -97,7 +97,8 @@ async fn as_java_reads(
     table: &str,
 ) -> BTreeSet<String> {
     let [from, most, total] = fields;
-    let (mut names, mut version) = (BTreeSet::new(), String::new());
+    let mut names = BTreeSet::new();
+    let mut version = String::new();
     loop {
         let ask = RemotingCommand::request(code)
             .with_ext(from, names.len().to_string())

@@ -172,10 +172,8 @@ impl LiteClient {
         rig: &TestBroker,
         cause: impl Future<Output = ()>,
     ) -> Vec<LiteMessage> {
-        let (held, own) = (
-            &rig.broker.state.suspended_polls,
-            format!("chat${}", self.id),
-        );
+        let held = &rig.broker.state.suspended_polls;
+        let own = format!("chat${}", self.id);
         let waiting = |name: &str| held.waiting_pops(self.group, name, -1);
         let later = async {
             eventually("the pop waits", async || {
@@ -197,7 +195,8 @@ impl LiteClient {
         message: &LiteMessage,
         more: &[(&str, &str)],
     ) -> RemotingCommand {
-        let (time, offset) = (&message.pop_time, &message.offset);
+        let time = &message.pop_time;
+        let offset = &message.offset;
         let handle = format!("0 {time} 3600000 999 0 broker-a 0 {offset} 4711");
         let fields = [
             ("consumerGroup", self.group),
@@ -280,7 +279,8 @@ async fn only_a_valid_name_on_a_parent_enters_a_lite_topic() {
     rig.admin.create_topic("plain", 1).await;
     rig.admin.produce("plain", 0, "elsewhere", consumed).await;
     rig.admin.produce("chat", 0, "single", consumed).await;
-    let (mut body, properties) = (Vec::new(), consumed.as_bytes());
+    let mut body = Vec::new();
+    let properties = consumed.as_bytes();
     let inner = BatchMessage {
         flag: 0,
         body: b"batched",
@@ -383,10 +383,8 @@ async fn a_subscription_begins_where_its_option_says() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_newest_subscriber_of_an_exclusive_group_takes_over() {
     let (rig, _) = start(&[(lite::SUB_MODEL, "Exclusive")]).await;
-    let (old, new) = (
-        LiteClient::new(&rig, "G", "old"),
-        LiteClient::new(&rig, "G", "new"),
-    );
+    let old = LiteClient::new(&rig, "G", "old");
+    let new = LiteClient::new(&rig, "G", "new");
     produce(&rig, &["a0"]).await;
     old.sync("PARTIAL_ADD", &["a"]).await;
     let held = old.pop().await;

@@ -44,14 +44,16 @@ async fn consume(master: &TestBroker, parent: &str, name: &str, messages: usize)
         let properties = format!("__LITE_TOPIC\u{1}{name}\u{2}");
         master.admin.produce(parent, 0, "m", &properties).await;
     }
-    let (state, queue) = (&master.broker.state, queue_name(parent, name));
+    let state = &master.broker.state;
+    let queue = queue_name(parent, name);
     let end = state.store.max_offset(&queue, 0);
     state.metadata.offsets.commit("G", &queue, 0, end);
 }
 
 /// The end of a lite topic and the group's offset.
 fn state(broker: &Broker, parent: &str, name: &str) -> (i64, Option<i64>) {
-    let (state, queue) = (&broker.state, queue_name(parent, name));
+    let state = &broker.state;
+    let queue = queue_name(parent, name);
     let offset = state.metadata.offsets.query("G", &queue, 0);
     (state.store.max_offset(&queue, 0), offset)
 }
@@ -119,7 +121,8 @@ async fn after_an_unfinished_removal_the_next_master_continues_behind_the_consum
     let first = TestBroker::start().await;
     create_parent(&first.admin, "p", -1).await;
     consume(&first, "p", "a", 3).await;
-    let (log, queue) = (&first.broker.state.state_log, queue_name("p", "a"));
+    let log = &first.broker.state.state_log;
+    let queue = queue_name("p", "a");
     log.flush().unwrap();
     log.remove_lite_queues(&[(queue.clone(), 3)]).unwrap();
     let offsets = &first.broker.state.metadata.offsets;

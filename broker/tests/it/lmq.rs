@@ -76,7 +76,8 @@ async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queue
     assert!(rig.broker.state.metadata.topics.table().get(ODD).is_none());
 
     // A message wakes the polls of each queue that it names.
-    let (odd_client, all_client) = (rig.client(), rig.client());
+    let odd_client = rig.client();
+    let all_client = rig.client();
     let polls = [(&odd_client, ODD, 12), (&all_client, ALL, 25)];
     let [first, second] = polls.map(|(client, topic, next)| {
         client.send(pull_request("%LMQ%reader", topic, 0, next, "*", 20_000))

@@ -136,7 +136,8 @@ async fn under_pressure_batches_are_small_and_large_messages_wait() {
     let pulled = tokio::spawn(async move { client.send(pull("G", SMALL as i64)).await });
     let popped = tokio::spawn(async move { pop(&popping, "P", "32", "60000").await });
     eventually("both wait", async || responses(&rig).waiting() == 2).await;
-    let (metrics, pool) = (rig.broker.metrics(), [r#"pool="responses""#]);
+    let metrics = rig.broker.metrics();
+    let pool = [r#"pool="responses""#];
     let value = |name| metric(&metrics, &format!("rocketmq_broker_memory_{name}"), &pool);
     assert_eq!(value("budget_bytes"), Some(f64::from(3 << 20)));
     assert!(value("used_bytes") >= value("budget_bytes"));
@@ -279,10 +280,8 @@ async fn the_filter_of_waiting_polls_counts_once_and_needs_room() {
     let sql = "a = 1 OR ".repeat(50) + "TAGS = 'wanted'";
     for (kind, expression) in [("TAG", many_tags("wanted")), ("SQL92", sql)] {
         let rig = rig().await;
-        let (pool, held) = (
-            &rig.broker.state.node.memory.long_polls,
-            &rig.broker.state.suspended_polls,
-        );
+        let pool = &rig.broker.state.node.memory.long_polls;
+        let held = &rig.broker.state.suspended_polls;
         let mut peer = slow_peer(&rig).await;
         let others = pool.charge(pool.limit());
         for poll in polls(kind, &expression) {
@@ -345,7 +344,8 @@ async fn small_pops_that_wait_for_the_log_are_counted_and_limited() {
         produce(&rig, &BODY).await;
     }
     assert_eq!(pop(&rig.admin, "P", "1", "60000").await.len(), 1);
-    let (store, pool) = (&rig.broker.state.store, responses(&rig));
+    let store = &rig.broker.state.store;
+    let pool = responses(&rig);
     store.set_confirm(ConfirmOffsetAdvanceMode::External);
     store.hold_confirm();
     let _others = pool.charge(pool.limit() - 4 * BODY.len());

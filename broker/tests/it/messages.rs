@@ -241,13 +241,15 @@ async fn a_topic_that_a_send_creates_appears_on_every_master_at_once() {
 async fn waiting_pulls_end_as_usual_after_many_others_were_answered() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start(config(directory.path(), "b", None)).await;
-    let (client, gone) = (TestClient::of(&broker), TestClient::of(&broker));
+    let client = TestClient::of(&broker);
+    let gone = TestClient::of(&broker);
     let waiting = |count| {
         let polls = &broker.state.suspended_polls;
         eventually("the pulls wait", async move || polls.len() == count)
     };
     let wait = |from: &TestClient, queue, offset, suspend_ms| {
-        let (client, address) = (from.client.clone(), from.address.clone());
+        let client = from.client.clone();
+        let address = from.address.clone();
         let request = pull("T", queue, offset, "*", suspend_ms);
         let limit = Duration::from_mins(2);
         runtime::task::spawn(async move { client.invoke(&address, request, limit).await })
@@ -311,7 +313,8 @@ async fn a_waiting_pull_is_woken_by_a_message_that_it_wants() {
 
     let gone = TestClient::of(&broker);
     let waiting = tokio::spawn({
-        let (client, address) = (gone.client.clone(), gone.address.clone());
+        let client = gone.client.clone();
+        let address = gone.address.clone();
         async move {
             client
                 .invoke(&address, pull("T", 0, 3, "*", 30_000), TIMEOUT)

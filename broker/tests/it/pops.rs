@@ -78,12 +78,15 @@ fn messages_of(
                 Some(name) => (0, offset_in_light_queue(record.properties, name).unwrap()),
                 None => (record.queue_id, record.queue_offset),
             };
-            let (queue, offset) = (queue.to_string(), offset.to_string());
+            let queue = queue.to_string();
+            let offset = offset.to_string();
             let handle = property(&record, "POP_CK").unwrap_or_else(|| {
                 let of_queue = ("0".to_owned(), queue.clone());
                 assert!(offsets[&of_queue].split(',').any(|at| at == offset));
-                let (time, invisible) = (field("popTime"), field("invisibleTime"));
-                let (start, revive) = (&starts[&of_queue], field("reviveQid"));
+                let time = field("popTime");
+                let invisible = field("invisibleTime");
+                let start = &starts[&of_queue];
+                let revive = field("reviveQid");
                 format!("{start} {time} {invisible} {revive} 0 broker-a {queue} {offset}")
             });
             let topic = light_queue.map_or_else(|| record.topic_str().into_owned(), str::to_owned);
@@ -269,7 +272,8 @@ async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() 
     };
     let master = start_broker(config(0, BrokerRole::AsyncMaster)).await;
     let slave = start_broker(config(1, BrokerRole::Slave)).await;
-    let (asked, other) = (RecordingClient::of(&master), RecordingClient::of(&slave));
+    let asked = RecordingClient::of(&master);
+    let other = RecordingClient::of(&slave);
     asked.create_topic("T", 1).await;
     asked.create_group("G").await;
     asked.produce("T", 0, "a", "").await;
@@ -411,9 +415,11 @@ async fn a_lease_gets_longer_or_ends_at_once_and_only_the_new_handle_counts() {
             .ok(code::CHANGE_MESSAGE_INVISIBLETIME, &fields)
             .await;
         let field = |name| response.ext(name).unwrap().to_owned();
-        let (offset, queue) = (&message.offset, &message.queue);
-        let (time, invisible, revive) =
-            (field("popTime"), field("invisibleTime"), field("reviveQid"));
+        let offset = &message.offset;
+        let queue = &message.queue;
+        let time = field("popTime");
+        let invisible = field("invisibleTime");
+        let revive = field("reviveQid");
         PoppedMessage {
             handle: format!("{offset} {time} {invisible} {revive} 0 broker-a {queue} {offset}"),
             ..message.clone()
@@ -524,7 +530,8 @@ async fn many_consumers_share_a_topic_and_none_gets_what_another_has() {
     let mut consumers = tokio::task::JoinSet::new();
     let left = Arc::new(AtomicU64::new(MESSAGES as u64));
     for _ in 0..CONSUMERS {
-        let (client, left) = (rig.client(), Arc::clone(&left));
+        let client = rig.client();
+        let left = Arc::clone(&left);
         consumers.spawn(async move {
             let mut all = Vec::new();
             while left.load(Ordering::SeqCst) > 0 {
@@ -911,7 +918,8 @@ impl Clock for StoppedClock {
 async fn an_attempt_that_is_repeated_within_a_millisecond_gets_a_valid_handle() {
     let clock = Arc::new(StoppedClock(SystemClock.now_ms()));
     let rig = TestBroker::builder().clock(clock).start().await;
-    let (broker, client) = (&rig.broker, rig.client());
+    let broker = &rig.broker;
+    let client = rig.client();
     client.create_topic("T", 1).await;
     client.create_group("G").await;
     client.produce("T", 0, "0", "").await;
@@ -946,7 +954,8 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
         .clock(Arc::clone(&clock))
         .start()
         .await;
-    let (broker, client) = (&rig.broker, rig.client());
+    let broker = &rig.broker;
+    let client = rig.client();
     client.create_topic("T", 1).await;
     client.create_group("G").await;
     client.produce("T", 0, "popped", "").await;
@@ -995,7 +1004,8 @@ async fn a_retry_for_pulls_of_an_unknown_topic_becomes_a_dead_letter_when_the_gr
         (config.enable_lmq, config.enable_multi_dispatch) = (true, true);
     })
     .await;
-    let (state, client) = (&rig.broker.state, rig.client());
+    let state = &rig.broker.state;
+    let client = rig.client();
     for topic in ["T", "other", "%RETRY%G"] {
         client.create_topic(topic, 1).await;
     }

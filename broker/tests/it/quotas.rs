@@ -214,7 +214,8 @@ async fn sends_of_both_protocols_share_a_quota_and_wait_before_they_are_refused(
     for (name, scope) in [("noisy", "user"), ("T", "topic")] {
         let rig = QuotaFixture::start().await;
         rig.limit(name, &[(MessagesIn, 100)]).await;
-        let (noisy, grpc) = (rig.remoting("noisy"), rig.grpc("noisy", "a").await);
+        let noisy = rig.remoting("noisy");
+        let grpc = rig.grpc("noisy", "a").await;
         assert_eq!(noisy.call(batch("T", 120)).await.code, SUCCESS);
         let begun = Instant::now();
         assert_eq!(noisy.call(send("T", 1)).await.code, SUCCESS);
@@ -233,7 +234,8 @@ async fn sends_of_both_protocols_share_a_quota_and_wait_before_they_are_refused(
 
         let quiet = rig.remoting("quiet");
         assert_eq!(quiet.call(send("U", 1)).await.code, SUCCESS);
-        let (other_topic, other_user) = (noisy.call(send("U", 1)), quiet.call(send("T", 1)));
+        let other_topic = noisy.call(send("U", 1));
+        let other_user = quiet.call(send("T", 1));
         let served = [other_topic.await.code, other_user.await.code].map(|code| code == SUCCESS);
         assert_eq!(served, [scope == "topic", scope == "user"]);
 
@@ -361,7 +363,8 @@ async fn limited_grpc_sends_keep_their_order_and_a_cancelled_one_is_not_stored()
 async fn concurrent_grpc_sends_are_refused_after_the_longest_wait() {
     let rig = QuotaFixture::start().await;
     rig.limit("T", &[(MessagesIn, 5)]).await;
-    let (grpc, begun) = (rig.grpc("noisy", "a").await, Instant::now());
+    let grpc = rig.grpc("noisy", "a").await;
+    let begun = Instant::now();
     let codes = join_all((1..=30).map(|length| grpc_send_to(&grpc, "T", 1, length))).await;
     assert!(begun.elapsed() < Duration::from_millis(2_200));
     let acknowledged = codes
@@ -432,7 +435,8 @@ async fn grpc_sends_that_are_refused_in_the_queue_are_counted_and_name_their_quo
 async fn oneway_sends_that_find_no_room_slow_their_connection_and_none_is_lost() {
     const LARGE: usize = 900 << 10;
     let rig = QuotaFixture::start().await;
-    let (noisy, quiet) = (rig.remoting("noisy"), rig.remoting("quiet"));
+    let noisy = rig.remoting("noisy");
+    let quiet = rig.remoting("quiet");
     for (client, topic) in [(&noisy, "T"), (&quiet, "U")] {
         rig.limit(topic, &[(MessagesIn, 10)]).await;
         assert_eq!(client.call(batch(topic, 25)).await.code, SUCCESS);
@@ -466,7 +470,8 @@ async fn oneway_sends_that_find_no_room_slow_their_connection_and_none_is_lost()
 #[apply(simulated_test!)]
 async fn the_quota_of_a_group_limits_its_pulls_pops_and_receives_and_no_other_group() {
     let rig = QuotaFixture::start().await;
-    let (noisy, grpc) = (rig.remoting("noisy"), rig.grpc("quiet", "a").await);
+    let noisy = rig.remoting("noisy");
+    let grpc = rig.grpc("quiet", "a").await;
     for topic in ["T", "U"] {
         assert_eq!(noisy.call(batch(topic, 100)).await.code, SUCCESS);
     }
@@ -480,10 +485,8 @@ async fn the_quota_of_a_group_limits_its_pulls_pops_and_receives_and_no_other_gr
     assert!(rig.broker.metrics().contains(r#"scope="group""#));
     assert_eq!(count(pull_request("other", "T", 0, 0, "*", 0)).await, 32);
 
-    let (own, root) = (
-        admin(&rig.broker, "noisy", PASSWORD),
-        admin(&rig.broker, "root", "first"),
-    );
+    let own = admin(&rig.broker, "noisy", PASSWORD);
+    let root = admin(&rig.broker, "root", "first");
     let code = |result: admin::Result<()>| result.unwrap_err().code();
     assert_eq!(code(set_quota(&own, "g", &[]).await), Some(NO_PERMISSION));
     let deleted = own.0.delete_subscription_group(&own.1, "g", false).await;
@@ -525,7 +528,8 @@ async fn a_oneway_send_waits_where_another_would_be_refused() {
 #[apply(simulated_test!)]
 async fn pulls_pops_and_receives_share_a_quota_and_skip_no_message() {
     let rig = QuotaFixture::start().await;
-    let (noisy, grpc) = (rig.remoting("noisy"), rig.grpc("noisy", "a").await);
+    let noisy = rig.remoting("noisy");
+    let grpc = rig.grpc("noisy", "a").await;
     assert_eq!(noisy.call(batch("T", 100)).await.code, SUCCESS);
     rig.limit("noisy", &[(MessagesOut, 10)]).await;
     let offsets = async |request| {
@@ -563,7 +567,8 @@ async fn pulls_pops_and_receives_share_a_quota_and_skip_no_message() {
 async fn waiting_polls_of_both_protocols_count_until_they_are_answered() {
     let rig = QuotaFixture::start().await;
     rig.limit("T", &[(WaitingPolls, 2)]).await;
-    let (noisy, grpc) = (rig.remoting("noisy"), rig.grpc("noisy", "a").await);
+    let noisy = rig.remoting("noisy");
+    let grpc = rig.grpc("noisy", "a").await;
     let others = async {
         rig.until_in_use(WaitingPolls, 2.0).await;
         assert_eq!(noisy.call(pull(0, LONG_POLL_MS)).await.code, SYSTEM_BUSY);
@@ -587,8 +592,10 @@ async fn waiting_polls_of_both_protocols_count_until_they_are_answered() {
 async fn connections_of_both_protocols_count_until_they_end() {
     let rig = QuotaFixture::start().await;
     rig.limit("noisy", &[(Connections, 2)]).await;
-    let (first, late) = (rig.remoting("noisy"), rig.remoting("noisy"));
-    let (grpc, late_grpc) = (rig.grpc("noisy", "a").await, rig.grpc("noisy", "b").await);
+    let first = rig.remoting("noisy");
+    let late = rig.remoting("noisy");
+    let grpc = rig.grpc("noisy", "a").await;
+    let late_grpc = rig.grpc("noisy", "b").await;
     for _ in 0..2 {
         assert_eq!(first.call(send("T", 1)).await.code, SUCCESS);
         assert_eq!(grpc_send(&grpc, 1).await, grpc_code::OK);
@@ -631,7 +638,8 @@ async fn only_super_users_change_a_quota_and_other_changes_keep_it() {
     );
 
     // What was used stays, too.
-    let (noisy, quiet) = (rig.remoting("noisy"), rig.remoting("quiet"));
+    let noisy = rig.remoting("noisy");
+    let quiet = rig.remoting("quiet");
     assert_eq!(noisy.call(send("T", 100)).await.code, SUCCESS);
     assert_eq!(noisy.call(create("T")).await.code, SUCCESS);
     own.update_user(at, &user("noisy", "new")).await.unwrap();

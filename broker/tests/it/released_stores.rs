@@ -280,7 +280,9 @@ fn end_transaction(queue_offset: &str, position: &str, decision: &str) -> Remoti
 
 /// Stores something of every kind.
 async fn fill(group: &RunningGroup) {
-    let (client, admin, address) = (&group.client, &group.admin, &group.address);
+    let client = &group.client;
+    let admin = &group.admin;
+    let address = &group.address;
     client.create_topic("Orders", 3).await;
     for topic in ["Large", "Delayed", "Transactions", "T"] {
         client.create_topic(topic, 1).await;
@@ -353,7 +355,8 @@ async fn fill(group: &RunningGroup) {
             .with_ext("f", "4")
             .with_ext("g", group.clock.now_ms().to_string());
         let sent = group.succeed(half).await;
-        let (offset, id) = (sent.ext("queueOffset").unwrap(), sent.ext("msgId").unwrap());
+        let offset = sent.ext("queueOffset").unwrap();
+        let id = sent.ext("msgId").unwrap();
         if let Some(decision) = decision {
             group
                 .succeed(end_transaction(offset, &position(id), decision))
@@ -372,7 +375,9 @@ async fn fill(group: &RunningGroup) {
 /// Checks all that [`fill`] has stored, before and after the waiting messages are due.
 async fn check(layout: Layout, directory: &Path) {
     let group = RunningGroup::start(layout, directory, BEFORE_DUE).await;
-    let (client, admin, address) = (&group.client, &group.admin, &group.address);
+    let client = &group.client;
+    let admin = &group.admin;
+    let address = &group.address;
     let topics = admin.topic_configs(address).await.unwrap();
     assert_eq!(topics.topic_config_table["Orders"].write_queue_nums, 3);
     let groups = admin.subscription_groups(address).await.unwrap();
@@ -404,7 +409,8 @@ async fn check(layout: Layout, directory: &Path) {
     let questions = client.asked(code::CHECK_TRANSACTION_STATE);
     assert!(questions.iter().all(|q| q.ext("msgId") == Some("open")));
     let field = |name| questions[0].ext(name).unwrap();
-    let (offset, position) = (field("tranStateTableOffset"), field("commitLogOffset"));
+    let offset = field("tranStateTableOffset");
+    let position = field("commitLogOffset");
     group
         .succeed(end_transaction(offset, position, COMMIT))
         .await;
@@ -543,7 +549,8 @@ async fn write_the_fixtures_of_this_version() {
         (Layout::Failover, false),
         (Layout::DLedger, true),
     ] {
-        let (directory, saved) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let saved = tempfile::tempdir().unwrap();
         let group = RunningGroup::start(layout, directory.path(), Duration::ZERO).await;
         fill(&group).await;
         let root = group.master().state.node.settings.store_root.clone();

@@ -46,7 +46,8 @@ fn heartbeat(client_id: &str) -> RemotingCommand {
 async fn a_reply_waits_for_the_first_heartbeat_of_the_producer() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(small_config(directory.path())).await;
-    let (producer, consumer) = (TestClient::of(&broker), TestClient::of(&broker));
+    let producer = TestClient::of(&broker);
+    let consumer = TestClient::of(&broker);
     producer
         .client
         .set_handler(|_, _| Some(RemotingCommand::response(response_code::SUCCESS)));
@@ -75,7 +76,8 @@ async fn a_reply_finds_the_producer_through_any_master() {
         eventually("registered", async || broker.ready().is_ok()).await;
         broker
     };
-    let (knows, other) = (master("a").await, master("b").await);
+    let knows = master("a").await;
+    let other = master("b").await;
 
     let producer = TestClient::of(&knows);
     let received: Arc<Mutex<Vec<RemotingCommand>>> = Arc::default();
@@ -133,7 +135,8 @@ async fn a_reply_is_passed_on_in_the_name_of_its_sender() {
             eventually("registered", async || broker.ready().is_ok()).await;
             broker
         };
-        let (first, knows) = (master("a", is_enforcing).await, master("b", true).await);
+        let first = master("a", is_enforcing).await;
+        let knows = master("b", true).await;
         let producer = client(&knows, "root", "first");
         producer
             .client

@@ -484,7 +484,8 @@ async fn a_message_of_a_delay_level_outlives_its_file_and_is_not_early() {
     let broker = broker.start().await;
     let state = &broker.broker.state;
     state.update_config(|config| config.file_reserved_time = 0);
-    let (store, client) = (&state.store, &broker.admin);
+    let store = &state.store;
+    let client = &broker.admin;
     client.create_topic("T", 1).await;
     client.produce("T", 0, "late", "DELAY\u{1}18\u{2}").await;
     let filler = "x".repeat(60_000);

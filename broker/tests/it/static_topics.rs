@@ -60,7 +60,8 @@ pub(crate) fn queues_of(broker: &Broker) -> Option<Vec<(i32, i32)>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_name_logical_queues_unless_they_say_otherwise() {
     let rig = TestBroker::start().await;
-    let (client, state) = (&rig.admin, &rig.broker.state);
+    let client = &rig.admin;
+    let state = &rig.broker.state;
     client.create_group("G").await;
     let created = create(client, "2", mapping("broker-a", 1, &[1, 3])).await;
     assert_eq!(created.code, 0, "{:?}", created.remark);

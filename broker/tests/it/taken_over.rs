@@ -140,7 +140,8 @@ async fn a_running_consumer_gets_what_came_after_the_log_was_lost() {
         assert_eq!(response.code, response_code::PULL_OFFSET_MOVED);
         response.ext("nextBeginOffset").map(str::to_owned)
     };
-    let (subscription, with_commit) = ("4", "5");
+    let subscription = "4";
+    let with_commit = "5";
     assert_eq!(next(with_commit, "100").await.as_deref(), Some("2"));
     // Without such a commit the offset may be a wish to begin at the end.
     assert_eq!(next(with_commit, "5").await.as_deref(), Some("5"));

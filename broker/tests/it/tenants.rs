@@ -180,7 +180,8 @@ impl TenantBroker {
                     "accounts:\n- {{accessKey: {ADMINISTRATOR}, secretKey: {PASSWORD}, admin: true}}\n"
                 );
                 for (user, topics, groups) in tenants {
-                    let (topics, groups) = (topics.join("=ANY','"), groups.join("=SUB,"));
+                    let topics = topics.join("=ANY','");
+                    let groups = groups.join("=SUB,");
                     text += &format!(
                         "- {{accessKey: {user}, secretKey: {PASSWORD}, topicPerms: ['{topics}=ANY'], groupPerms: [{groups}=SUB]}}\n"
                     );
@@ -198,7 +199,8 @@ impl TenantBroker {
         let broker = start_broker(config).await;
         if let AccessControl::Users = kind {
             let client = accounts::client(&broker, ADMINISTRATOR, PASSWORD);
-            let (admin, at) = (harness::admin_client_on(client.client, ""), client.address);
+            let admin = harness::admin_client_on(client.client, "");
+            let at = client.address;
             for (user, topics, groups) in tenants {
                 let topics = topics.iter().map(|name| format!("Topic:{name}"));
                 let names: Vec<_> = topics
@@ -226,7 +228,8 @@ impl TenantBroker {
     }
 
     async fn fill(&mut self) {
-        let (owner, state) = (&self.owner, &self.broker.state);
+        let owner = &self.owner;
+        let state = &self.broker.state;
         for topic in [TOPIC, "SECRET-topic"] {
             let create = accounts::create(topic).with_ext("attributes", "+message.type=MIXED");
             self.administrator.ok(create).await;
@@ -280,7 +283,8 @@ impl TenantBroker {
     /// The records with the owner's content, in any topic.
     fn owners_records(&self) -> Vec<Bytes> {
         let store = &self.broker.state.store;
-        let (mut position, mut found) = (0, Vec::new());
+        let mut position = 0;
+        let mut found = Vec::new();
         while let Some(bytes) = store.record_at_known(position).unwrap() {
             position += bytes.len() as u64;
             if MessageRecordView::parse(&bytes).unwrap().body == SECRET.as_bytes() {
@@ -451,7 +455,8 @@ async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
     codes.sort_by_key(|code| *code != code::ACK_MESSAGE);
     // These come last, because other requests would fail after them.
     codes.sort_by_key(|code| ["DELETE", "FORBIDDEN"].map(|word| code::name(*code).contains(word)));
-    let (mut findings, mut state) = (BTreeSet::new(), rig.owners_state());
+    let mut findings = BTreeSet::new();
+    let mut state = rig.owners_state();
     for code in codes {
         client
             .join(CLIENT, NEIGHBOURS_GROUPS[0], NEIGHBOURS_TOPIC)
@@ -614,7 +619,8 @@ async fn only_producers_with_a_permission_for_its_topic_are_asked_about_a_transa
         neighbour
             .join("other", NEIGHBOURS_GROUPS[0], NEIGHBOURS_TOPIC)
             .await;
-        let (owner, check) = (&rig.owner.recording, code::CHECK_TRANSACTION_STATE);
+        let owner = &rig.owner.recording;
+        let check = code::CHECK_TRANSACTION_STATE;
         // The members of the producer group take turns.
         owner.until_asked(check, owner.asked(check).len() + 4).await;
         assert!(neighbour.recording.asked(check).is_empty(), "{kind:?}");
@@ -702,7 +708,8 @@ async fn only_super_users_read_the_topics_in_which_messages_of_other_topics_wait
             // Monitoring needs no messages.
             neighbour.ok(generated(code::GET_MAX_OFFSET, &names)).await;
         }
-        let (store, mut position) = (&rig.broker.state.store, 0);
+        let store = &rig.broker.state.store;
+        let mut position = 0;
         while let Some(bytes) = store.record_at_known(position).unwrap() {
             let record = MessageRecordView::parse(&bytes).unwrap();
             let names = RequestNames {

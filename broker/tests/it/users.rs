@@ -487,7 +487,8 @@ async fn failed_sign_ins_are_slowed_down_and_others_from_the_same_address_are_no
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(secured(small_config(directory.path()))).await;
     let ask = || RemotingCommand::request(code::GET_BROKER_CONFIG);
-    let (began, attempts) = (Instant::now(), BURST + 30);
+    let began = Instant::now();
+    let attempts = BURST + 30;
     let failing = async {
         for name in ["root", "nobody"]
             .into_iter()

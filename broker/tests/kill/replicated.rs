@@ -76,7 +76,8 @@ async fn nothing_that_a_synchronous_master_acknowledged_is_lost_whoever_is_kille
     for round in 0..6 {
         load.acknowledged(ACKNOWLEDGED_BEFORE_KILL + round * 37)
             .await;
-        let (of_master, of_slave) = (round % 3 != 1, round % 3 != 0);
+        let of_master = round % 3 != 1;
+        let of_slave = round % 3 != 0;
         if of_master {
             master.kill();
         }
@@ -186,10 +187,8 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
         status.is_ok_and(|s| s.ha_connection_info.iter().any(|c| c.diff == 0))
     })
     .await;
-    let (on_master, on_slave) = (
-        read_all(&master.address).await,
-        read_all(&slave.address).await,
-    );
+    let on_master = read_all(&master.address).await;
+    let on_slave = read_all(&slave.address).await;
     check("master", &acknowledged, &on_master);
     check("slave", &acknowledged, &on_slave);
     assert!(on_master == on_slave, "master and slave differ");

@@ -239,13 +239,15 @@ async fn repeat_decisions(session: &mut Session) -> Result<()> {
 
 /// Another producer of the group is asked about the transaction.
 async fn answer_check(session: &mut Session) -> Result<()> {
-    let (name, topology) = (session.name.clone(), session.clients.topology);
+    let name = session.name.clone();
+    let topology = session.clients.topology;
     session.update_topic("1", "").await?;
     let half = session.message("checked", &[("TRAN_MSG", "true"), ("PGROUP", &name)]);
     session.call(half.with_ext("f", "4")).await?;
 
     session.await_repair().await?;
-    let (producer, (sender, mut checks)) = (remoting_client(topology), mpsc::unbounded_channel());
+    let producer = remoting_client(topology);
+    let (sender, mut checks) = mpsc::unbounded_channel();
     producer.set_handler(move |_, check| sender.send(check).ok().and(None));
     let heartbeat = json!({"clientID": name, "producerDataSet": [{"groupName": name}]});
     let heartbeat = RemotingCommand::request(code::HEART_BEAT).json_body(&heartbeat);
@@ -283,10 +285,8 @@ async fn long_poll(session: &mut Session) -> Result<()> {
         .with_ext("invisibleTime", INVISIBLE_MS)
         .with_ext("pollTime", LONG_POLL_MS.to_string());
     let poll = fastrand::choice([pull, pop]).unwrap();
-    let (client, address) = (
-        remoting_client(session.clients.topology),
-        session.address.clone(),
-    );
+    let client = remoting_client(session.clients.topology);
+    let address = session.address.clone();
     let consumer = runtime::task::spawn(async move {
         loop {
             let poll = poll.clone().with_ext("bornTime", unix_ms().to_string());
@@ -350,7 +350,8 @@ async fn expire_lite_topic(session: &mut Session) -> Result<()> {
     session.expect_messages(&queue, &[]).await;
     session.send("new", &[("__LITE_TOPIC", "a")]).await?;
     // Until the master has removed its offsets and leases, the queue keeps its numbering.
-    let (admin, address) = (&session.clients.admin, &session.address);
+    let admin = &session.clients.admin;
+    let address = &session.address;
     let offset = harness::eventually("the new message is visible", async || {
         let end = admin.max_offset(address, &queue, 0).await?;
         ensure!(end > 0, "the queue is empty");

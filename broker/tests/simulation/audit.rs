@@ -88,7 +88,8 @@ pub(crate) async fn settled_master(
 
 /// The member has every key of the compacted topic.
 pub(crate) async fn check_keys(clients: &Clients, group: u8, address: &str) -> Result<()> {
-    let (admin, expected) = (&clients.admin, clients.ledger.lock().group(group).keys);
+    let admin = &clients.admin;
+    let expected = clients.ledger.lock().group(group).keys;
     if expected > 0 {
         let (_, header) = admin.pull(address, COMPACTED_TOPIC, 0, 0, 1).await?;
         let pull = admin.pull(address, COMPACTED_TOPIC, 0, header.min_offset, PULL_BATCH);
@@ -102,7 +103,8 @@ pub(crate) async fn check_keys(clients: &Clients, group: u8, address: &str) -> R
 }
 
 async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<ReplicaContent> {
-    let (admin, mut content) = (&clients.admin, ReplicaContent::default());
+    let admin = &clients.admin;
+    let mut content = ReplicaContent::default();
     check_keys(clients, group, address).await?;
     let expired = |header: &PullMessageResponseHeader| {
         if clients.topology.expires_files {
@@ -248,7 +250,8 @@ pub(crate) async fn audit(clients: &Clients, groups: &[Vec<String>]) -> Result<(
 }
 
 fn check_sends(ledger: &mut Ledger, contents: &[ReplicaContent]) -> Result<()> {
-    let (mut places, mut owners) = (BTreeMap::new(), BTreeMap::new());
+    let mut places = BTreeMap::new();
+    let mut owners = BTreeMap::new();
     for (group, content) in (0..).zip(contents) {
         for (&(topic, queue_id), ids) in &content.queues {
             for (offset, &id) in ids.iter().enumerate() {
@@ -266,7 +269,8 @@ fn check_sends(ledger: &mut Ledger, contents: &[ReplicaContent]) -> Result<()> {
             }
         }
     }
-    let (mut last_offsets, mut acknowledged) = (BTreeMap::new(), 0);
+    let mut last_offsets = BTreeMap::new();
+    let mut acknowledged = 0;
     for (id, send) in ledger.sends.iter_mut().enumerate() {
         let (group, offset) = places.get(&id).copied().unzip();
         let is_misdirected = send.group.zip(group).is_some_and(|(a, b)| a != b);

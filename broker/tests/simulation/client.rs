@@ -201,10 +201,8 @@ impl Clients {
         if let Some((_, user)) = fastrand::choice(Vec::from_iter(users))
             && self.topology.authenticates
         {
-            let (client, send) = (
-                client_of(user, self.topology),
-                send_request(TOPIC, 0, 2, "", b"x"),
-            );
+            let client = client_of(user, self.topology);
+            let send = send_request(TOPIC, 0, 2, "", b"x");
             let response = client.invoke(&target.address, send, REQUEST_TIMEOUT).await;
             assert!(
                 !response.is_ok_and(|r| r.is_success()),
@@ -215,7 +213,8 @@ impl Clients {
 
     /// Asks for a planned change to this member.
     pub(crate) async fn promote(&self, target: &Target) -> anyhow::Result<()> {
-        let (admin, name) = (&self.admin, group_name(target.group));
+        let admin = &self.admin;
+        let name = group_name(target.group);
         if self.topology.mode.has_controller() {
             let id = admin.failover_status(&target.address).await?.report.id;
             admin.promote(&name, Some(id), false).await?;
@@ -257,7 +256,8 @@ impl Clients {
             let expires_at = now_ms() + ROUTE_LIFETIME_MS;
             *self.route.lock() = (masters.into_values().collect(), expires_at);
         }
-        let (mut masters, started) = (self.route.lock().0.clone(), tokio::time::Instant::now());
+        let mut masters = self.route.lock().0.clone();
+        let started = tokio::time::Instant::now();
         fastrand::shuffle(&mut masters);
         for address in masters.iter().cycle().take(SEND_ATTEMPTS) {
             let id = self.ledger.lock().begin_send(None, (TOPIC, 0), None);
@@ -350,7 +350,8 @@ impl Clients {
         };
         let pulled = messages(&response);
         if let Some(next) = response.ext("nextBeginOffset") {
-            let (next, expected): (usize, _) = (next.parse().unwrap(), offset + pulled.len());
+            let next: usize = next.parse().unwrap();
+            let expected = offset + pulled.len();
             let ledger = self.ledger.lock();
             let may_go_back = ledger.expectations.may_lose_unacknowledged
                 || ledger.expectations.may_fork
@@ -363,7 +364,8 @@ impl Clients {
             );
         }
         for message in pulled {
-            let (offset, id) = (message.queue_offset as usize, message_id(&message.body));
+            let offset = message.queue_offset as usize;
+            let id = message_id(&message.body);
             self.ledger.lock().deliver(target.group, queue, offset, id);
         }
     }
@@ -386,14 +388,16 @@ impl Clients {
             return;
         };
         for message in messages(&popped) {
-            let (id, offset) = (message_id(&message.body), message.queue_offset);
+            let id = message_id(&message.body);
+            let offset = message.queue_offset;
             self.ledger
                 .lock()
                 .check_redelivery(target.group, id, asked_at_ms);
             if message.reconsume_times > 0 {
                 continue;
             }
-            let (time, name) = (popped.ext("popTime").unwrap(), group_name(target.group));
+            let time = popped.ext("popTime").unwrap();
+            let name = group_name(target.group);
             let handle = format!("{offset} {time} {INVISIBLE_MS} 0 0 {name} 0 {offset}");
             let ack = request(code::ACK_MESSAGE, &queue).with_ext("offset", offset.to_string());
             let response = self.call(target, ack.with_ext("extraInfo", handle)).await;
@@ -411,7 +415,8 @@ impl Clients {
     /// Commits the end that queue 0 had at the last audit.
     pub(crate) async fn commit_offset(&self, target: &Target) {
         let offset = self.audited_end(target.group);
-        let (address, group) = (&target.address, consumer_group(target.group));
+        let address = &target.address;
+        let group = consumer_group(target.group);
         let commit = self
             .admin
             .update_consumer_offset(address, &group, TOPIC, 0, offset);
@@ -425,7 +430,8 @@ impl Clients {
 
     /// Commits the first offset of a new consumer group, and reads it back.
     pub(crate) async fn commit_first_offset(&self, target: &Target, group: String) {
-        let (address, offset) = (&target.address, self.audited_end(target.group));
+        let address = &target.address;
+        let offset = self.audited_end(target.group);
         let commit = self
             .admin
             .update_consumer_offset(address, &group, TOPIC, 0, offset);
@@ -455,7 +461,8 @@ impl Clients {
 
     /// A broker may refuse these questions, but not answer with less than all members once had.
     pub(crate) async fn query_offsets(&self, target: &Target) {
-        let (address, group) = (&target.address, consumer_group(target.group));
+        let address = &target.address;
+        let group = consumer_group(target.group);
         let audited = self.ledger.lock().group(target.group).audited_offset;
         if let Ok(offset) = self.admin.consumer_offset(address, &group, TOPIC, 0).await {
             assert!(
@@ -515,7 +522,8 @@ impl Clients {
                 .next()
         };
         let (name, creates) = existing.map_or((name, true), |((_, name), _)| (name, false));
-        let (admin, address) = (&self.admin, &target.address);
+        let admin = &self.admin;
+        let address = &target.address;
         let has_succeeded = match (kind, creates) {
             (ResourceKind::Topic, true) => {
                 self.create_topic(address, &name, "").await && {

@@ -247,15 +247,20 @@ impl Cluster {
             return;
         }
         tracing::info!("{id:?} starts");
-        let (topology, server) = (self.topology, self.servers.get_mut(&id).unwrap());
-        let (ip, root) = (server.ip, server.volume.root.clone());
+        let topology = self.topology;
+        let server = self.servers.get_mut(&id).unwrap();
+        let ip = server.ip;
+        let root = server.volume.root.clone();
         fs::create_dir_all(&root).unwrap();
         // A killed process still has its lock on the old file.
         let _ = fs::remove_file(root.join("lock"));
         server.volume.set_sync_latency_ms(SYNC_LATENCY_MS);
-        let (sigterm, broker) = (CancellationToken::new(), Arc::<OnceLock<_>>::default());
-        let (signal, started) = (sigterm.clone(), Arc::clone(&broker));
-        let (clock, disk) = (Arc::clone(&server.clock), Arc::clone(&server.volume.disk));
+        let sigterm = CancellationToken::new();
+        let broker = Arc::<OnceLock<_>>::default();
+        let signal = sigterm.clone();
+        let started = Arc::clone(&broker);
+        let clock = Arc::clone(&server.clock);
+        let disk = Arc::clone(&server.volume.disk);
         let is_full = server.volume.used_percent() == 100;
         let process = self.hosts[&ip].start_process();
         let main = process.spawn(async move {
@@ -394,7 +399,8 @@ impl Cluster {
     }
 
     pub(crate) fn break_link(&mut self, from: ServerId, to: ServerId, fault: LinkFault) {
-        let (from, to) = (self.servers[&from].ip, self.servers[&to].ip);
+        let from = self.servers[&from].ip;
+        let to = self.servers[&to].ip;
         self.link_faults.insert((from, to, fault));
         self.update_links();
     }

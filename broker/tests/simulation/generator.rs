@@ -40,7 +40,8 @@ impl EpisodeGenerator<'_> {
     }
 
     fn server(&mut self) -> ServerId {
-        let (broker, name_server) = (self.broker(), self.name_server());
+        let broker = self.broker();
+        let name_server = self.name_server();
         self.pick(&[broker, broker, name_server])
     }
 
@@ -61,7 +62,8 @@ impl EpisodeGenerator<'_> {
             _ => self.topology.servers(),
         };
         to.retain(|id| !from.contains(id));
-        let (slow, narrow) = (LatencyMs(self.rng.u64(50..1_500)), self.bandwidth());
+        let slow = LatencyMs(self.rng.u64(50..1_500));
+        let narrow = self.bandwidth();
         Fault::Links(
             from,
             to,
@@ -107,7 +109,8 @@ impl EpisodeGenerator<'_> {
 
     /// Replication is slow, so the master ends within a record, or while a slave catches up.
     fn interrupted_copy(&mut self) -> Vec<Fault> {
-        let (slaves, mut faults) = (self.slaves(), Vec::new());
+        let slaves = self.slaves();
+        let mut faults = Vec::new();
         let narrow = Fault::Links(vec![self.master], slaves.clone(), self.bandwidth());
         let cut_off = |id| Fault::Links(vec![id], vec![self.master], LinkFault::Reject);
         if self.rng.u8(..3) == 0 {
@@ -128,7 +131,8 @@ impl EpisodeGenerator<'_> {
     /// The slaves lose their volumes, and stay in the in-sync set because the controller does not
     /// hear the master. It ends before they have their copies.
     pub(crate) fn interrupted_refill(&mut self) -> Vec<Fault> {
-        let (slaves, name_servers) = (self.slaves(), self.topology.name_servers());
+        let slaves = self.slaves();
+        let name_servers = self.topology.name_servers();
         let mut faults = vec![
             Fault::Links(vec![self.master], name_servers, LinkFault::Reject),
             Fault::Links(vec![self.master], slaves.clone(), self.bandwidth()),
@@ -143,7 +147,8 @@ impl EpisodeGenerator<'_> {
 
     /// The slaves rejoin the in-sync set over slow links, and all members are killed just after that.
     pub(crate) fn interrupted_join(&mut self) -> Vec<Fault> {
-        let (slaves, latency_ms) = (self.slaves(), self.rng.u64(100..240));
+        let slaves = self.slaves();
+        let latency_ms = self.rng.u64(100..240);
         let mut faults = vec![
             Fault::Links(slaves.clone(), vec![self.master], LinkFault::Reject),
             Fault::WaitMs(3_000),
@@ -197,7 +202,8 @@ impl EpisodeGenerator<'_> {
     /// An asynchronous master loses the end of its log, and replaces it by records of the same
     /// length. Meanwhile its slaves, which have just started, are cut off or paused.
     pub(crate) fn replaced_end_of_log(&mut self, cuts_off: bool) -> Vec<Fault> {
-        let (master, slaves) = (self.master, self.slaves());
+        let master = self.master;
+        let slaves = self.slaves();
         let mut faults = vec![Fault::SlowDisk(master, 2_500), Fault::WaitMs(1_500)];
         let restarts = slaves
             .iter()
@@ -234,7 +240,8 @@ impl EpisodeGenerator<'_> {
 
     /// A fault that destroys no data.
     fn transient(&mut self) -> Fault {
-        let (server, broker) = (self.server(), self.broker());
+        let server = self.server();
+        let broker = self.broker();
         match self.rng.u8(..14) {
             0 | 1 => Fault::Kill(server),
             2 | 3 => Fault::Pause(server),
@@ -295,7 +302,8 @@ impl EpisodeGenerator<'_> {
     /// The name servers get volumes from before a slave fell behind. That slave must know that it
     /// has: see `docs/failover.md`.
     fn rollback_of_controller(&mut self) -> Vec<Fault> {
-        let (name_servers, slave) = (self.topology.name_servers(), self.slave());
+        let name_servers = self.topology.name_servers();
+        let slave = self.slave();
         let for_each = |fault: fn(ServerId) -> Fault, ids: &[ServerId]| {
             Vec::from_iter(ids.iter().copied().map(fault))
         };
@@ -322,7 +330,8 @@ impl EpisodeGenerator<'_> {
     /// The member with the only complete log returns last. The others have lost data or
     /// have fallen behind.
     pub(crate) fn election_among_incomplete_logs(&mut self) -> Vec<Fault> {
-        let (mut slaves, mut faults) = (self.slaves(), Vec::new());
+        let mut slaves = self.slaves();
+        let mut faults = Vec::new();
         if self.rng.usize(..3) < slaves.len() {
             let lagging = Vec::from_iter(slaves.pop());
             faults.push(Fault::Links(
@@ -367,7 +376,8 @@ impl EpisodeGenerator<'_> {
 
     /// All members lose power, perhaps while their disks are behind.
     fn blackout(&mut self) -> Vec<Fault> {
-        let (members, mut faults) = (self.members(), Vec::new());
+        let members = self.members();
+        let mut faults = Vec::new();
         if self.rng.u8(..4) > 0 {
             faults.extend(
                 members
@@ -420,7 +430,8 @@ impl EpisodeGenerator<'_> {
     }
 
     pub(crate) fn any(&mut self) -> Episode {
-        let (topology, node) = (self.topology, [self.broker(), self.name_server()]);
+        let topology = self.topology;
+        let node = [self.broker(), self.name_server()];
         let mut faults = match self.rng.u8(..48) {
             29 | 31 | 32 | 39 if topology.escapes() => {
                 let fault = self.pick(&[Fault::Pause, Fault::Pause, Fault::Kill]);
@@ -434,7 +445,8 @@ impl EpisodeGenerator<'_> {
             5 => vec![self.links(vec![self.master])],
             6..=8 => vec![self.transient(), self.wait(), self.planned_change()],
             9 if topology.mode.elects_master() => {
-                let (successor, name_server) = (self.slave(), self.name_server());
+                let successor = self.slave();
+                let name_server = self.name_server();
                 let to = vec![self.pick(&[self.master, name_server])];
                 let late = Fault::Links(vec![successor], to, LinkFault::Stall);
                 vec![late, Fault::WaitMs(200), Fault::Promote(successor)]

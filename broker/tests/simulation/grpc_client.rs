@@ -68,7 +68,8 @@ async fn call<R: prost::Message + Default>(
         let response = sender.send_request(request).await?;
         anyhow::Ok(response.collect().await?.to_bytes())
     };
-    let (mut frames, mut messages) = (timeout(REQUEST_TIMEOUT, response).await??, Vec::new());
+    let mut frames = timeout(REQUEST_TIMEOUT, response).await??;
+    let mut messages = Vec::new();
     while frames.try_get_u8().is_ok() {
         let length = frames.get_u32() as usize;
         messages.push(R::decode(frames.split_to(length)).unwrap());
@@ -92,7 +93,8 @@ pub(crate) async fn begin_transaction(
     target: &Target,
     commits: bool,
 ) -> EndTransactionRequest {
-    let (topic, kind) = ("transactions", "+message.type=TRANSACTION");
+    let topic = "transactions";
+    let kind = "+message.type=TRANSACTION";
     assert!(clients.create_topic(&target.address, topic, kind).await);
     let topic = Some(Resource::named(topic));
     let messages = vec![Message {
@@ -182,10 +184,8 @@ impl Clients {
         let asked_at_ms = now_ms();
         let responses = call::<ReceiveMessageResponse>(target, "ReceiveMessage", receive).await;
         for message in responses.into_iter().flatten().filter_map(|r| r.message) {
-            let (id, system) = (
-                message_id(&message.body),
-                message.system_properties.unwrap(),
-            );
+            let id = message_id(&message.body);
+            let system = message.system_properties.unwrap();
             self.ledger
                 .lock()
                 .check_redelivery(target.group, id, asked_at_ms);

@@ -48,7 +48,8 @@ pub(crate) fn run(seed: u64) {
     let mut rng = Rng::with_seed(seed);
     let topology = Topology::draw(seed, &mut rng);
     let mut history = History::start(topology, rng.u64(..));
-    let (mut episodes, mut needs_election) = (0, topology.mode.elects_master());
+    let mut episodes = 0;
+    let mut needs_election = topology.mode.elects_master();
     while episodes < MIN_EPISODES || history.workload.operations < MIN_OPERATIONS || needs_election
     {
         let group = rng.u8(..topology.groups);
@@ -205,7 +206,8 @@ impl History {
     }
 
     fn addresses(&self) -> Vec<Vec<String>> {
-        let (topology, address) = (self.cluster.topology, |id| self.cluster.address(id));
+        let topology = self.cluster.topology;
+        let address = |id| self.cluster.address(id);
         let members = |group| topology.members(group).into_iter().map(address).collect();
         (0..topology.groups).map(members).collect()
     }
@@ -255,7 +257,8 @@ impl History {
             );
             self.step();
         }
-        let (end, mut padding) = (self.cluster.log_end(slave), 0);
+        let end = self.cluster.log_end(slave);
+        let mut padding = 0;
         while let start = self.cluster.log_end(master)
             && start < end
         {
@@ -311,7 +314,8 @@ impl History {
             self.run_episode(episode);
             return 0;
         }
-        let (settled, mut tasks) = (watch::Sender::new(None), Vec::new());
+        let settled = watch::Sender::new(None);
+        let mut tasks = Vec::new();
         for &application in applications {
             self.workload.operations += 1;
             let session = Session {
@@ -459,7 +463,8 @@ impl History {
     }
 
     fn expectations(&self, episode: &Episode) -> Expectations {
-        let (topology, victims) = (self.cluster.topology, episode.victims());
+        let topology = self.cluster.topology;
+        let victims = episode.victims();
         let mut expectations = Expectations {
             may_lose_unconfirmed: topology.mode == Mode::FailoverAsync
                 && topology.sync_flush_timeout_ms.is_none()
@@ -536,7 +541,8 @@ impl History {
             return;
         }
         self.eventually(RECOVERY_LIMIT_MS, |clients, _| { async move {
-                let (topology, mut served) = (clients.topology, 0);
+                let topology = clients.topology;
+                let mut served = 0;
                 for name_server in topology.name_servers() {
                     let masters = clients.masters(name_server).await.unwrap_or_default();
                     let mut serves_all = masters.len() == usize::from(topology.groups);
@@ -564,7 +570,8 @@ impl History {
     fn check_remedy(&mut self) {
         let topology = self.cluster.topology;
         let is_running = |id: &ServerId| self.cluster.running(*id).is_some();
-        let (start_members, start_name_servers) = (": start ", "a majority of them must run");
+        let start_members = ": start ";
+        let start_name_servers = "a majority of them must run";
         let remedies = match topology
             .name_servers()
             .into_iter()
@@ -624,7 +631,8 @@ impl History {
 
     /// Fails unless each group acknowledges a send within this time of the last fault.
     pub(crate) fn await_sends(&mut self, limit_ms: u64) {
-        let (topology, clients) = (self.cluster.topology, Arc::clone(&self.workload.clients));
+        let topology = self.cluster.topology;
+        let clients = Arc::clone(&self.workload.clients);
         let since_ms = self.last_fault_ms;
         for group in 0..topology.groups {
             loop {
@@ -741,8 +749,8 @@ impl History {
             Fault::WaitMs(ms) => return self.load(ms),
             Fault::IdleMs(ms) => self.idle(ms),
             Fault::AwaitRoleChange => {
-                let (roles, deadline_ms) =
-                    (cluster.roles(), cluster.now_ms() + ELECTION_LIMIT_MS / 2);
+                let roles = cluster.roles();
+                let deadline_ms = cluster.now_ms() + ELECTION_LIMIT_MS / 2;
                 while self.cluster.roles() == roles && self.cluster.now_ms() < deadline_ms {
                     self.load(TICK_MS);
                 }

@@ -169,7 +169,9 @@ impl Ledger {
         let send = &mut self.sends[id];
         (send.answered_at_ms, send.outcome) = (now_ms(), outcome);
         address.clone_into(&mut send.address);
-        let (queue, sent_at_ms, outcome) = (send.queue, send.sent_at_ms, &send.outcome);
+        let queue = send.queue;
+        let sent_at_ms = send.sent_at_ms;
+        let outcome = &send.outcome;
         tracing::info!(
             sent_at_ms,
             "message {id} to {address} {queue:?}: {outcome:?}"

@@ -31,7 +31,8 @@ const STALL_LIMIT_MS: u64 = 45_000;
 /// Adds a key to the compacted topic and fills the log file. After an audit, the full files expire
 /// on most members.
 pub(crate) fn expire_files(history: &mut History, group: u8, rng: &mut Rng) {
-    let (clients, master) = (history.workload.clients.clone(), history.master(group));
+    let clients = history.workload.clients.clone();
+    let master = history.master(group);
     let address = history.cluster.address(master);
     history.cluster.block_on(async move {
         add_key(&clients, group, &address).await;
@@ -89,11 +90,10 @@ pub(crate) fn run(seed: u64) {
         _ => "commitlog".to_owned(),
     });
 
-    let (clients, address) = (
-        history.workload.clients.clone(),
-        history.cluster.address(master),
-    );
-    let (target, delay) = (Target { group: 0, address }, rng.choice(DELAYS).unwrap());
+    let clients = history.workload.clients.clone();
+    let address = history.cluster.address(master);
+    let target = Target { group: 0, address };
+    let delay = rng.choice(DELAYS).unwrap();
     let send = async move {
         add_key(&clients, 0, &target.address).await;
         clients.send_deferred(&target, delay).await.unwrap().0
@@ -107,7 +107,8 @@ pub(crate) fn run(seed: u64) {
             history.cluster.start(slave);
         }
         history.eventually(STALL_LIMIT_MS, |clients, groups| async move {
-            let (admin, members) = (&clients.admin, &groups[0]);
+            let admin = &clients.admin;
+            let members = &groups[0];
             let master = &members[usize::from(master.ordinal())];
             let end = admin.max_offset(master, TOPIC, 1).await?;
             let copied = admin.max_offset(&members[usize::from(slave.ordinal())], TOPIC, 1);
@@ -154,7 +155,8 @@ pub(crate) fn refill_after_expiry(seed: u64) {
         ..Topology::of(MODES[seed as usize % MODES.len()])
     };
     let mut history = History::start(topology, seed);
-    let (master, members) = (history.master(0), topology.members(0));
+    let master = history.master(0);
+    let members = topology.members(0);
     while history.cluster.last_file(master) == 0 {
         let clients = history.workload.clients.clone();
         let address = history.cluster.address(master);

@@ -46,7 +46,8 @@ fn target_of(history: &History, broker: ServerId) -> Target {
 /// Commits an offset in queue 0 of the main topic.
 fn commit_offset(history: &mut History, broker: ServerId, offset: i64) -> admin::Result<()> {
     let admin = history.workload.clients.admin.clone();
-    let (address, group) = (history.cluster.address(broker), consumer_group(0));
+    let address = history.cluster.address(broker);
+    let group = consumer_group(0);
     history.cluster.block_on(async move {
         admin
             .update_consumer_offset(&address, &group, TOPIC, 0, offset)
@@ -168,7 +169,8 @@ fn a_synchronous_master_confirms_no_change_while_its_slave_is_silent() {
             let clients = Arc::clone(&history.workload.clients);
             let address = history.cluster.address(master);
             history.cluster.block_on(async move {
-                let (admin, group) = (&clients.admin, consumer_group(0));
+                let admin = &clients.admin;
+                let group = consumer_group(0);
                 match seed % 5 {
                     0 => {
                         let clone =
@@ -222,10 +224,8 @@ fn a_planned_change_keeps_every_concurrent_offset_commit() {
     run_seeds(selected_seeds(0..2), |seed| {
         let mode = [Mode::DLedger, Mode::FailoverPreferred, Mode::FailoverAsync][seed as usize % 3];
         let (mut history, master, slave) = start(mode, seed);
-        let (clients, address) = (
-            Arc::clone(&history.workload.clients),
-            history.cluster.address(master),
-        );
+        let clients = Arc::clone(&history.workload.clients);
+        let address = history.cluster.address(master);
         let groups = Vec::from_iter((0..50).map(|n| format!("name-of-group-{n}")));
         let (clients, address, groups) = history.cluster.block_on(async move {
             for group in &groups {
@@ -239,7 +239,8 @@ fn a_planned_change_keeps_every_concurrent_offset_commit() {
             Fault::Stop(master)
         });
         history.cluster.block_on(async move {
-            let (clients, address) = (&clients, &address);
+            let clients = &clients;
+            let address = &address;
             let commits = (0..).zip(groups).map(|(step, group)| async move {
                 sleep(Duration::from_millis(step * TICK_MS)).await;
                 let commit = clients
@@ -363,7 +364,8 @@ fn a_synchronous_master_confirms_no_commit_without_its_slave() {
 fn a_decision_is_confirmed_over_both_protocols_only_when_it_has_its_copies() {
     run_seeds(selected_seeds(0..12), |seed| {
         let mode = [Mode::FixedSync, Mode::FailoverRequired, Mode::DLedger][seed as usize % 3];
-        let (commits, is_grpc) = (seed % 2 == 0, seed % 4 < 2);
+        let commits = seed % 2 == 0;
+        let is_grpc = seed % 4 < 2;
         let (mut history, master, _) = start(mode, seed);
         let mut slaves = history.cluster.topology.members(0);
         slaves.retain(|id| *id != master);
@@ -417,7 +419,8 @@ fn a_synchronous_master_waits_for_its_slave_when_a_half_message_is_resumed() {
     run_seeds(selected_seeds(0..2), |seed| {
         let (mut history, master, slave) = start(Mode::FixedSync, seed);
         let clients = Arc::clone(&history.workload.clients);
-        let (admin, address) = (clients.admin.clone(), history.cluster.address(master));
+        let admin = clients.admin.clone();
+        let address = history.cluster.address(master);
         let target = target_of(&history, master);
         let half = async move {
             clients
@@ -567,7 +570,8 @@ fn what_an_acting_slave_has_sent_of_a_batch_is_not_sent_again() {
             ..Topology::of([Mode::FixedAsync, Mode::FixedSync][seed as usize / 12 % 2])
         };
         let mut history = History::start(topology, seed);
-        let (master, slave) = (history.master(0), ServerId::Broker(0, 1));
+        let master = history.master(0);
+        let slave = ServerId::Broker(0, 1);
         // For some time after the start of its master, no slave acts.
         history.idle(30_000);
         let other_master = history.cluster.address(history.master(1));
@@ -575,7 +579,8 @@ fn what_an_acting_slave_has_sent_of_a_batch_is_not_sent_again() {
         let escape_topic = if is_half { TRANS_HALF_TOPIC } else { "shared" };
 
         let clients = Arc::clone(&history.workload.clients);
-        let (target, other) = (target_of(&history, master), other_master.clone());
+        let target = target_of(&history, master);
+        let other = other_master.clone();
         let (responses, end_before) = history.cluster.block_on(async move {
             assert!(clients.create_topic(&target.address, "local", "").await);
             for address in [&target.address, &other] {
@@ -641,7 +646,8 @@ fn an_acting_slave_keeps_due_messages_while_the_other_master_is_unreachable() {
             ..Topology::of([Mode::FixedAsync, Mode::FixedSync][seed as usize / 4 % 2])
         };
         let mut history = History::start(topology, seed);
-        let (master, slave) = (history.master(0), ServerId::Broker(0, 1));
+        let master = history.master(0);
+        let slave = ServerId::Broker(0, 1);
         history.idle(30_000);
         let delay = ["DELAY\u{1}2\u{2}", "TIMER_DELAY_SEC\u{1}5\u{2}"][seed as usize % 2];
         repeat(&mut history, master, Operation::SendDeferred(delay));
@@ -1075,10 +1081,8 @@ fn a_master_that_cannot_save_its_epoch_serves_again_or_hands_over() {
 fn a_master_that_reaches_the_controller_but_cannot_register_hands_over() {
     run_seeds(selected_seeds(0..1), |seed| {
         let (mut history, master, slave) = start(Mode::FailoverPreferred, seed);
-        let (admin, address) = (
-            history.workload.clients.admin.clone(),
-            history.cluster.address(master),
-        );
+        let admin = history.workload.clients.admin.clone();
+        let address = history.cluster.address(master);
         let closed_ports = history.cluster.topology.name_server_list(1);
         let change = [("namesrvAddr".to_owned(), closed_ports)].into();
         let update = async move { admin.update_broker_config(&address, &change).await };
@@ -1123,7 +1127,8 @@ fn a_deletion_that_a_power_cut_takes_back_leaves_the_messages_on_all_members() {
         let modes = [Mode::FixedSync, Mode::FailoverRequired, Mode::DLedger];
         let (mut history, master, _) = start(modes[seed as usize % modes.len()], seed);
         let clients = Arc::clone(&history.workload.clients);
-        let (admin, address) = (clients.admin.clone(), history.cluster.address(master));
+        let admin = clients.admin.clone();
+        let address = history.cluster.address(master);
         let delete = {
             let address = address.clone();
             async move { admin.delete_topic_in_broker(&address, NAME).await }

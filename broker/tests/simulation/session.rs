@@ -51,7 +51,9 @@ impl Session {
         let clients = Arc::clone(&self.clients);
         loop {
             if let Some(response) = clients.try_invoke(&self.address, request.clone()).await? {
-                let (name, address, remark) = (&self.name, &self.address, &response.remark);
+                let name = &self.name;
+                let address = &self.address;
+                let remark = &response.remark;
                 tracing::info!(request.code, response.code, remark, "{name} at {address}");
                 if response.code != response_code::SERVICE_NOT_AVAILABLE {
                     return Ok(response);

@@ -278,7 +278,8 @@ impl Topology {
     }
 
     fn replication_properties(self, id: ServerId) -> String {
-        let (group, ordinal) = (id.group().unwrap(), id.ordinal());
+        let group = id.group().unwrap();
+        let ordinal = id.ordinal();
         let failover = |role: &str, copies: u8| {
             let id = match self.member_ids {
                 MemberIds::FromOne => i32::from(ordinal) + 1,

@@ -429,11 +429,13 @@ impl MixedCluster {
         })
         .await;
         until("its offsets", async || {
-            let (one, other) = (self.offsets(master).await, self.offsets(slave).await);
+            let one = self.offsets(master).await;
+            let other = self.offsets(slave).await;
             !one.is_empty() && one == other
         })
         .await;
-        let (one, other) = (self.messages(master).await, self.messages(slave).await);
+        let one = self.messages(master).await;
+        let other = self.messages(slave).await;
         assert_eq!(one.len(), other.len(), "messages");
         for (at, message) in &one {
             assert_eq!(other.get(at), Some(message), "{at:?}");

@@ -29,7 +29,8 @@ impl ControllerGroup {
     fn new(scene: MixedCluster) -> Self {
         let dir = scene.directory.path();
         let port = |address: &str| address.rsplit_once(':').unwrap().1.to_owned();
-        let (name_server, controller) = (scene.java_address(), scene.java_address());
+        let name_server = scene.java_address();
+        let controller = scene.java_address();
         let name_server_conf = dir.join("namesrv.conf");
         let text = format!(
             "<!--\n  a comment that is not one, as in the files for three name servers\n  -->\n\
@@ -91,7 +92,8 @@ impl ControllerGroup {
 
     /// Starts Apache's servers on the stores, and waits until this member leads the other one.
     async fn start_apache_again(&self, master: usize) -> [ServerProcess; 3] {
-        let (scene, slave) = (&self.scene, 1 - master);
+        let scene = &self.scene;
+        let slave = 1 - master;
         let name_server = scene.start_java_name_server(VERSION, &self.name_server_conf);
         let leader = scene.start_java(VERSION, &self.confs[master]);
         let follower = scene.start_java(VERSION, &self.confs[slave]);
@@ -128,7 +130,8 @@ impl ControllerGroup {
 /// Our master is the member that was Apache's slave.
 pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     let group = ControllerGroup::new(scene);
-    let (scene, [first, second]) = (&group.scene, &group.addresses);
+    let scene = &group.scene;
+    let [first, second] = &group.addresses;
 
     // Apache's first master dies, so its store lacks the second epoch.
     let name_server = scene.start_java_name_server(VERSION, &group.name_server_conf);
@@ -199,7 +202,8 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
 /// Both moves happen under load, and the same member stays master.
 pub(crate) async fn moved_under_load(scene: MixedCluster) -> String {
     let group = ControllerGroup::new(scene);
-    let (scene, [first, second]) = (&group.scene, &group.addresses);
+    let scene = &group.scene;
+    let [first, second] = &group.addresses;
     let name_server = scene.start_java_name_server(VERSION, &group.name_server_conf);
     let master = scene.start_java(VERSION, &group.confs[0]);
     group.elected(0, 1).await;

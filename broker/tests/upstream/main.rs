@@ -100,7 +100,8 @@ async fn run() {
             tokio::task::spawn_local(users::recorded(scene)),
         ));
     }
-    let (mut passed, mut failed) = (0, 0);
+    let mut passed = 0;
+    let mut failed = 0;
     for (name, scenario) in scenarios {
         match scenario.await {
             Ok(said) => {

@@ -155,7 +155,8 @@ pub(crate) async fn as_documented(scene: MixedCluster) -> String {
             port + 1
         )
     };
-    let (old, other) = (scene.java_address(), scene.java_address());
+    let old = scene.java_address();
+    let other = scene.java_address();
     let conf = scene.conf("broker", "mixed-a", &old, &names, &ha(&old));
     let began = Instant::now();
     let original = scene.start_java(VERSION, &conf);
@@ -223,10 +224,8 @@ pub(crate) async fn as_documented(scene: MixedCluster) -> String {
         }
     };
 
-    let (sent, read) = (
-        Arc::new(ProducerProgress::default()),
-        Arc::new(ConsumerProgress::default()),
-    );
+    let sent = Arc::new(ProducerProgress::default());
+    let read = Arc::new(ConsumerProgress::default());
     let list = names.address().to_string();
     let producer = tokio::spawn(produce(list.clone(), Arc::clone(&sent)));
     let consumer = tokio::spawn(consume(list, Arc::clone(&read)));
@@ -280,7 +279,8 @@ pub(crate) async fn as_documented(scene: MixedCluster) -> String {
     until("what was delayed", async || delivered().await > 0).await;
     sent.stop.store(true, Ordering::Relaxed);
     producer.await.unwrap();
-    let (on_new, on_other) = (scene.messages(&new).await, scene.messages(&other).await);
+    let on_new = scene.messages(&new).await;
+    let on_other = scene.messages(&other).await;
     until("the consumer read everything", async || {
         read.found.lock().unwrap().len() >= on_new.len()
     })

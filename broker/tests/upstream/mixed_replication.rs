@@ -32,7 +32,8 @@ fn promote(conf: &Path) {
 /// with it.
 pub(crate) async fn ours_follows(scene: MixedCluster, version: &'static str) -> String {
     let names = scene.name_server().await;
-    let (master, slave) = (scene.java_address(), scene.our_address(30911));
+    let master = scene.java_address();
+    let slave = scene.our_address(30911);
     // Slaves see the progress of the timer only after a flush.
     let role = "brokerId=0\nbrokerRole=ASYNC_MASTER\ntimerFlushIntervalMs=2000\n";
     let ha = master.rsplit_once(':').unwrap().1.parse::<u16>().unwrap() + 1;
@@ -113,7 +114,8 @@ pub(crate) async fn ours_follows(scene: MixedCluster, version: &'static str) -> 
 /// then gets everything.
 pub(crate) async fn ours_leads(scene: MixedCluster, version: &'static str) -> String {
     let names = scene.name_server().await;
-    let (master, slave) = (scene.our_address(30911), scene.java_address());
+    let master = scene.our_address(30911);
+    let slave = scene.java_address();
     let role = "brokerId=0\nbrokerRole=SYNC_MASTER\nslaveTimeout=60000\n";
     let conf = scene.conf(
         "master",

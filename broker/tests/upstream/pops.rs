@@ -41,8 +41,8 @@ impl MixedCluster {
         records(&response.body)
             .map(|record| {
                 let record = record.unwrap();
-                let (queue, offset) =
-                    (record.queue_id.to_string(), record.queue_offset.to_string());
+                let queue = record.queue_id.to_string();
+                let offset = record.queue_offset.to_string();
                 let handle = match record.property("POP_CK") {
                     Some(handle) => String::from_utf8(handle.to_vec()).unwrap(),
                     None => format!(
@@ -229,7 +229,8 @@ fn now_ms() -> u128 {
 /// acknowledged do not come again, all others do. Then the same in the other direction.
 pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     let names = scene.name_server().await;
-    let (theirs, ours) = (scene.java_address(), scene.our_address(30911));
+    let theirs = scene.java_address();
+    let ours = scene.our_address(30911);
     let role = "brokerId=0\nbrokerRole=ASYNC_MASTER\n";
     let ha = theirs.rsplit_once(':').unwrap().1.parse::<u16>().unwrap() + 1;
     let more = format!("{role}haListenPort={ha}\n");

@@ -101,7 +101,8 @@ fn is_refusal(response: Option<&RemotingCommand>) -> bool {
 
 pub(crate) async fn recorded(scene: MixedCluster) -> String {
     let names = scene.name_server().await;
-    let (java, here) = (scene.java_address(), scene.our_address(30911));
+    let java = scene.java_address();
+    let here = scene.our_address(30911);
     let ha = java.rsplit_once(':').unwrap().1.parse::<u16>().unwrap() + 1;
     let conf = scene.conf(
         "original",

@@ -143,7 +143,8 @@ impl AdminClient {
         non_fatal_codes: &[i32],
     ) -> Result<T> {
         let mut addresses = self.name_server_addresses().await?.into_iter();
-        let (mut calls, mut last) = (FuturesUnordered::new(), AdminError::NoNameServer);
+        let mut calls = FuturesUnordered::new();
+        let mut last = AdminError::NoNameServer;
         loop {
             calls.extend(addresses.next().map(|address| call(address.to_string())));
             let Ok(finished) = tokio::time::timeout(HEDGING_DELAY, calls.next()).await else {
@@ -236,7 +237,8 @@ impl AdminClient {
     ) -> Result<Option<(DataVersion, BTreeMap<String, T>)>> {
         let mut pages = MetadataPageAssembler::default();
         // To compare only the version, one row is enough.
-        let (mut from, mut most) = (0, if known.is_some() { 1 } else { PAGE_SIZE });
+        let mut from = 0;
+        let mut most = if known.is_some() { 1 } else { PAGE_SIZE };
         loop {
             let version = pages
                 .version()

@@ -230,7 +230,8 @@ impl AdminClient {
                 self.consumer_connection(address, &group),
             )
             .await;
-            let (stats, members) = (stats.ok(), members.ok().flatten());
+            let stats = stats.ok();
+            let members = members.ok().flatten();
             let place = (broker, address);
             let mut copies = self
                 .failed_copies(place, &group, message, stats.as_ref())
@@ -277,7 +278,8 @@ impl AdminClient {
         topic: &str,
         message: &MessageExt,
     ) -> Result<Vec<MessageExt>> {
-        let (kind, id) = (MessageKeyKind::UniqueKey, message.unique_id());
+        let kind = MessageKeyKind::UniqueKey;
+        let id = message.unique_id();
         let query = MessageKeyQuery::new(topic, kind, id, MAX_COPIES.into());
         let mut found = self.query_message(address, &query).await?;
         found.retain(|copy| copy.store_timestamp >= message.store_timestamp);
@@ -411,10 +413,8 @@ mod tests {
         assert_eq!(state(&[("T", 5, 5)], &[]), Waiting);
         assert_eq!(state(&[("T", 5, 6)], &[]), InFlight);
         assert_eq!(state(&[("T", 6, 6)], &[]), Consumed);
-        let (pending, done) = (
-            [("T", 6, 6), (RETRIES, 5, 6)],
-            [("T", 6, 6), (RETRIES, 6, 6)],
-        );
+        let pending = [("T", 6, 6), (RETRIES, 5, 6)];
+        let done = [("T", 6, 6), (RETRIES, 6, 6)];
         assert_eq!(state(&done, &[SCHEDULE_TOPIC]), Retrying);
         assert_eq!(state(&pending, &[SCHEDULE_TOPIC, RETRIES]), Retrying);
         assert_eq!(state(&done, &[SCHEDULE_TOPIC, RETRIES]), ConsumedAfterRetry);

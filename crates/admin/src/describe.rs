@@ -122,7 +122,8 @@ impl ConsumerGroupBrokerReports {
             return None;
         }
         self.queue_progress.sort_by(|a, b| a.queue.cmp(&b.queue));
-        let (mut clients, mut subscriptions) = (BTreeMap::new(), BTreeMap::new());
+        let mut clients = BTreeMap::new();
+        let mut subscriptions = BTreeMap::new();
         for (broker, address) in &self.master_address_by_broker {
             if let Some(Some(connection)) = self.connections_by_broker.get(broker) {
                 subscriptions.extend(connection.subscription_table.clone());
@@ -176,7 +177,8 @@ impl ConsumerGroupBrokerReports {
         let first = self.connections_by_broker.values().flatten().next();
         let responded = !self.connections_by_broker.is_empty();
         let tags = tags.into_iter().map(Option::unwrap_or_default);
-        let (now_ms, rates) = (now_ms(), self.history.trend());
+        let now_ms = now_ms();
+        let rates = self.history.trend();
         let reports_failures = reports
             .values()
             .flatten()
@@ -297,7 +299,8 @@ impl AdminClient {
 
     /// The tags of the newest messages of a queue; empty for a message without one.
     pub async fn newest_tags(&self, broker: &str, queue: &MessageQueue) -> Result<Vec<String>> {
-        let (topic, id) = (&queue.topic, queue.queue_id);
+        let topic = &queue.topic;
+        let id = queue.queue_id;
         let from = (self.max_offset(broker, topic, id).await? - i64::from(SAMPLED_MESSAGES)).max(0);
         let (found, _) = self.pull(broker, topic, id, from, SAMPLED_MESSAGES).await?;
         let tag = |mut m: MessageExt| m.properties.remove(property::TAGS).unwrap_or_default();

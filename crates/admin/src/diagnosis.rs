@@ -380,8 +380,11 @@ fn stuck(
     }
     let in_order = property("PROP_CONSUMEORDERLY") == Some("true");
     let since = |at: i64| evidence.now_ms - at;
-    let (mut unlocked, mut failing, mut failed, mut blocked, mut paused) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut unlocked = Vec::new();
+    let mut failing = Vec::new();
+    let mut failed = Vec::new();
+    let mut blocked = Vec::new();
+    let mut paused = Vec::new();
     for (queue, state) in info.mq_table.iter() {
         let known = evidence.queues.iter().find(|known| known.queue == *queue);
         let (lag, moved) = known.map_or((0, None), |known| (known.lag, known.moved));

@@ -177,7 +177,8 @@ impl AdminClient {
         queue: &MessageQueue,
         target: OffsetResetTarget,
     ) -> Result<i64> {
-        let (topic, id) = (&queue.topic, queue.queue_id);
+        let topic = &queue.topic;
+        let id = queue.queue_id;
         match target {
             OffsetResetTarget::Start => self.min_offset(broker, topic, id).await,
             OffsetResetTarget::End => self.max_offset(broker, topic, id).await,

@@ -153,7 +153,9 @@ impl AdminClient {
             let config = self.topic_config(address, &queue.topic).await?;
             Ok((queue.broker_name.as_str(), config))
         });
-        let (mut lists, mut has_response, mut failure) = (Vec::new(), false, None::<AdminError>);
+        let mut lists = Vec::new();
+        let mut has_response = false;
+        let mut failure = None::<AdminError>;
         for response in join_all(masters).await {
             has_response |= response.is_ok();
             match response {

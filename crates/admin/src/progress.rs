@@ -126,7 +126,8 @@ impl AdminClient {
             let table = self.subscription_groups(address).await?;
             groups.extend(table.subscription_group_table.into_keys());
         }
-        let (mut summaries, mut active) = (Vec::new(), Vec::new());
+        let mut summaries = Vec::new();
+        let mut active = Vec::new();
         for group in groups.into_iter().filter(|group| !is_system_group(group)) {
             let mut members = BTreeSet::new();
             for address in masters.values() {

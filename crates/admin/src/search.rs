@@ -123,7 +123,8 @@ impl ReverseQueueCursor {
         wanted: &MessageSearchCriteria,
         batch: i64,
     ) -> Result<Self> {
-        let (topic, id) = (&queue.topic, queue.queue_id);
+        let topic = &queue.topic;
+        let id = queue.queue_id;
         let first = admin.min_offset(address, topic, id).await?;
         let min_offset = match wanted.from_ms {
             0 => first,
@@ -403,7 +404,8 @@ impl AdminClient {
             Ok::<_, AdminError>(found)
         }))
         .await;
-        let (mut results, mut sorted) = (MessageSearchResults::default(), BTreeMap::new());
+        let mut results = MessageSearchResults::default();
+        let mut sorted = BTreeMap::new();
         for (broker, response) in route.broker_datas.iter().zip(responses) {
             let name = &broker.broker_name;
             match response {

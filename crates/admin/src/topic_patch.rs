@@ -84,9 +84,11 @@ impl TopicConfigPatch {
 impl BrokerTopicConfigDiff {
     /// Why consumers could no longer read some messages after this change, if so.
     pub fn hiding_reason(&self) -> Option<String> {
-        let (none, after) = (TopicConfig::new("", 0, 0), &self.after);
+        let none = TopicConfig::new("", 0, 0);
+        let after = &self.after;
         let before = self.before.as_ref().unwrap_or(&none);
-        let (read, write) = (after.read_queue_nums, after.write_queue_nums);
+        let read = after.read_queue_nums;
+        let write = after.write_queue_nums;
         if before.perm & !after.perm & PERM_READ != 0 {
             Some("the topic loses its read permission".to_owned())
         } else if read < before.read_queue_nums {

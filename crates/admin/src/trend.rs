@@ -196,7 +196,8 @@ impl ConsumerGroupHistory {
         for ((queue, a), b) in self.queues.iter().zip(before).zip(last) {
             if counts(queue, a, b) {
                 let seconds = (b.at_ms - a.at_ms) as f64 / 1000.0;
-                let (produced, consumed) = (b.end - a.end, b.committed - a.committed);
+                let produced = b.end - a.end;
+                let consumed = b.committed - a.committed;
                 sum.lag_before += (a.end - a.committed).max(0);
                 sum.lag_after += (b.end - b.committed).max(0);
                 sum.produced += produced;
@@ -435,7 +436,8 @@ mod tests {
     fn retries_count_apart_and_relative_to_what_is_consumed() {
         let retrying = |rate: i64| {
             let at = |s| {
-                let (all, failed) = (100 * s, rate * s);
+                let all = 100 * s;
+                let failed = rate * s;
                 stats(&[("T", all, all, all), ("%RETRY%g_T", failed, failed, failed)])
             };
             *trends(5, at).last().unwrap()

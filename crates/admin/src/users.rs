@@ -116,7 +116,8 @@ impl AdminClient {
     /// many were copied, and how many there are. Users whose password a restore could not decrypt
     /// are left out.
     pub async fn copy_missing_users(&self, from: &str, to: &str) -> Result<(usize, usize)> {
-        let (users, acls) = (self.users(from, "").await?, self.acls(from, "", "").await?);
+        let users = self.users(from, "").await?;
+        let acls = self.acls(from, "", "").await?;
         let there = self.users(to, "").await?;
         let is_new = |name: &str| !there.iter().any(|user| user.username == name);
         let mut copied = 0;

@@ -219,7 +219,8 @@ pub(crate) use keys;
 impl<C: Default> ConfigKeyDefinition<C> {
     /// The value, the lowest and the highest valid value, if the value is not between them.
     pub fn out_of_range(&self, config: &C) -> Option<(i64, i64, i64)> {
-        let ((low, high), value) = (self.range?, (self.get_number)(config)?);
+        let (low, high) = self.range?;
+        let value = (self.get_number)(config)?;
         (!(low..=high).contains(&value)).then_some((value, low, high))
     }
 

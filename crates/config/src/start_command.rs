@@ -119,7 +119,8 @@ fn from_shell_text(
     variable: &impl Fn(&str) -> Option<String>,
 ) -> Result<Vec<OsString>, StartCommandError> {
     let needs_shell = |part: &str| StartCommandError::NeedsShell(part.trim().to_owned());
-    let (mut found, mut skipped) = (None, None);
+    let mut found = None;
+    let mut skipped = None;
     for command in commands(text) {
         let words = shlex::split(command)
             .filter(|_| !command.contains("$(") && !command.contains('`'))
@@ -146,8 +147,10 @@ fn from_shell_text(
 
 /// Splits a shell script at the operators between its commands.
 fn commands(text: &str) -> Vec<&str> {
-    let (mut commands, mut start) = (Vec::new(), 0);
-    let (mut quote, mut previous) = (None, ' ');
+    let mut commands = Vec::new();
+    let mut start = 0;
+    let mut quote = None;
+    let mut previous = ' ';
     for (at, character) in text.char_indices() {
         match (quote, character) {
             _ if previous == '\\' => {}

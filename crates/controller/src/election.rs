@@ -493,7 +493,8 @@ struct BrokerGroupElectionView<'a> {
 
 impl<'a> BrokerGroupElectionView<'a> {
     fn alive(&self) -> impl Iterator<Item = &'a ReplicaHeartbeat> + use<'a> {
-        let (members, now) = (self.sessions.replicas.values(), self.now);
+        let members = self.sessions.replicas.values();
+        let now = self.now;
         members
             .filter(move |m| m.is_alive(now))
             .map(|m| &m.last_heartbeat)
@@ -607,7 +608,8 @@ impl<'a> BrokerGroupElectionView<'a> {
         let Some(row) = self.row() else {
             return longest_log(ElectionReason::Created);
         };
-        let (vacancy, requested) = (self.vacancy(row), self.requested_successor(row));
+        let vacancy = self.vacancy(row);
+        let requested = self.requested_successor(row);
         let has_resigned = vacancy == Some(ElectionReason::MasterResigned);
         let is_following =
             |report: &ReplicaHeartbeat| report.activity == ReplicaActivityInEpoch::Following;
@@ -648,7 +650,8 @@ impl<'a> BrokerGroupElectionView<'a> {
         };
         let epochs = reports().map(|report| report.seen_epoch.max(report.last_epoch));
         let versions = reports().map(|report| report.seen_state_version);
-        let (mut in_sync, mut leaving_in_sync) = (BTreeSet::from([winner.id]), BTreeSet::new());
+        let mut in_sync = BTreeSet::from([winner.id]);
+        let mut leaving_in_sync = BTreeSet::new();
         if let Some(row) = self.row().filter(|_| reason.is_clean()) {
             let stays = |id: &ReplicaId| self.alive().any(|r| r.id == *id && is_eligible(row, r));
             in_sync.extend(&row.in_sync);
@@ -719,7 +722,8 @@ impl<'a> BrokerGroupElectionView<'a> {
 
     /// The member for which the master shall resign.
     fn successor(&self, row: &ControllerBrokerGroupState) -> Option<ReplicaId> {
-        let (master, requested) = (self.master(row)?, self.requested_successor(row));
+        let master = self.master(row)?;
+        let requested = self.requested_successor(row);
         let best = self
             .alive()
             .filter(|r| is_eligible(row, r) && r.may_lead && r.id != master.id)
@@ -759,7 +763,8 @@ impl<'a> BrokerGroupElectionView<'a> {
 
     /// Why the group has no master, and the remedy.
     fn problem(&self) -> Option<String> {
-        let (name, missing) = (self.broker_name, self.missing_members());
+        let name = self.broker_name;
+        let missing = self.missing_members();
         let missing = protocol::wording::plural(missing, "member");
         let remedy = format!("or accept a loss with `rocketctl promote {name} --accept-loss`");
         if self.has_several_logs() && self.row().is_none_or(|row| self.vacancy(row).is_some()) {

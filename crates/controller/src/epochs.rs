@@ -35,7 +35,8 @@ impl MasterEpochHistory {
         };
         let entry = |line: &&str| {
             let (epoch, start) = line.split_once('-')?;
-            let (epoch, start_offset) = (epoch.parse().ok()?, start.parse().ok()?);
+            let epoch = epoch.parse().ok()?;
+            let start_offset = start.parse().ok()?;
             Some(MasterEpochStartOffset {
                 epoch,
                 start_offset,

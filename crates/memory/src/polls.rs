@@ -75,17 +75,16 @@ mod tests {
     fn large_polls_leave_room_for_usual_ones_and_small_ones_need_none() {
         let budget = MemoryBudget::new(4 << 20);
         let fill = |bytes| Vec::from_iter(std::iter::from_fn(|| budget.reserve_for_poll(bytes)));
-        let (large, usual) = (fill(2 * LARGE_POLL_BYTES), fill(LARGE_POLL_BYTES));
+        let large = fill(2 * LARGE_POLL_BYTES);
+        let usual = fill(LARGE_POLL_BYTES);
         assert_eq!((large.len(), usual.len()), (4, 8));
         assert!(budget.reserve_for_poll(SMALL_POLL_BYTES).is_some());
     }
 
     #[test]
     fn shared_memory_counts_once_until_its_last_poll_ends() {
-        let (budget, shared) = (
-            MemoryBudget::new(4 << 20),
-            SharedLongPollReservation::new(5_000),
-        );
+        let budget = MemoryBudget::new(4 << 20);
+        let shared = SharedLongPollReservation::new(5_000);
         let [first, second] = [(); 2].map(|()| shared.reserve(&budget).unwrap());
         assert_eq!(budget.long_polls.used(), 5_000);
         drop(first);

@@ -48,7 +48,8 @@ mod tests {
 
     #[test]
     fn equal_bytes_are_counted_once_until_their_last_use() {
-        let (pool, shared) = (MemoryPool::new(100), SendBufferInterner::default());
+        let pool = MemoryPool::new(100);
+        let shared = SendBufferInterner::default();
         let first = shared.insert(7, pool.charge(4).attach(*b"text"));
         assert_eq!(shared.find(&7, b"next"), None);
         let second = shared.find(&7, b"text").unwrap();

@@ -640,7 +640,8 @@ impl<'a> JsonScanner<'a> {
         }
         self.position += 1;
         let start = self.position;
-        let (fields, mut used) = (&mut index.key_and_value_spans, 0);
+        let fields = &mut index.key_and_value_spans;
+        let mut used = 0;
         if !self.consume_close(b'}') {
             loop {
                 if let Some(member) = self.compact_member() {

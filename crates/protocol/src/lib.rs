@@ -72,9 +72,12 @@ pub fn version_name(version: i32) -> String {
     if version > LAST {
         return "HIGHER_VERSION".to_owned();
     }
-    let (release, final_one) = ((version - V4_0_0_SNAPSHOT) / 2 + 400, version % 2 == 1);
+    let release = (version - V4_0_0_SNAPSHOT) / 2 + 400;
+    let final_one = version % 2 == 1;
     let suffix = if final_one { "" } else { "_SNAPSHOT" };
-    let (major, minor, patch) = (release / 100, release / 10 % 10, release % 10);
+    let major = release / 100;
+    let minor = release / 10 % 10;
+    let patch = release % 10;
     format!("V{major}_{minor}_{patch}{suffix}")
 }
 

@@ -62,7 +62,10 @@ impl<'a> PullHeader<'a> {
             max_msg_bytes: None,
             broker_name: None,
         };
-        let (mut group, mut topic, mut queue_id, mut queue_offset) = (None, None, None, None);
+        let mut group = None;
+        let mut topic = None;
+        let mut queue_id = None;
+        let mut queue_offset = None;
         for (key, value) in view.ext() {
             match key.bytes {
                 b"consumerGroup" => group = Some(value.to_cow()),

@@ -483,7 +483,8 @@ fn the_template_of_a_send_answer_says_what_the_general_encoder_says() {
         ("DefaultRegion", true, 0x12_3456_789A_u64),
         ("a\"b", false, u64::MAX),
     ] {
-        let (mut short, mut general) = (BytesMut::new(), BytesMut::new());
+        let mut short = BytesMut::new();
+        let mut general = BytesMut::new();
         SendResponseTemplate::new(host, region, trace_on).encode(
             &mut short,
             -7,

@@ -171,7 +171,8 @@ pub(super) fn find_quote_or_backslash(input: &[u8], mut at: usize) -> Option<usi
     // Eight bytes at a time. Only the lowest marked byte is reliable.
     while let Some((chunk, after)) = rest.split_first_chunk() {
         let word = u64::from_le_bytes(*chunk);
-        let (quote, slash) = (word ^ QUOTE, word ^ SLASH);
+        let quote = word ^ QUOTE;
+        let slash = word ^ SLASH;
         let hit = (quote.wrapping_sub(LOW) & !quote | slash.wrapping_sub(LOW) & !slash) & HIGH;
         if hit != 0 {
             return Some(at + (hit.trailing_zeros() / 8) as usize);

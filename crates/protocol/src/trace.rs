@@ -98,7 +98,8 @@ impl TraceRecord {
     /// so `SubBefore` needs a `client_host`.
     pub fn encode(&self) -> String {
         let time = &self.time_ms.unwrap_or(0).to_string();
-        let (cost, success) = (&self.cost_ms.to_string(), &self.success.to_string());
+        let cost = &self.cost_ms.to_string();
+        let success = &self.success.to_string();
         let fields: &[&str] = match self.trace_type {
             TraceType::Pub => &[
                 "Pub",

@@ -161,7 +161,8 @@ fn every_frame_decodes_to_what_was_recorded_and_back() {
 
 #[test]
 fn the_scanners_read_the_recorded_values() {
-    let (mut sends, mut pulls) = (0, 0);
+    let mut sends = 0;
+    let mut pulls = 0;
     for frame in frames() {
         let place = &frame.place;
         let (kind, header, _) = split_frame(&frame.bytes[4..]).unwrap();
@@ -551,7 +552,8 @@ fn the_body_structs_keep_the_recorded_bodies() {
 
 #[test]
 fn recorded_records_and_batches_are_encoded_again_byte_for_byte() {
-    let (mut found, mut batches) = (0, 0);
+    let mut found = 0;
+    let mut batches = 0;
     for frame in frames() {
         let body = frame.command().body;
         let holds_records = match frame.code {

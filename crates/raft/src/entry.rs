@@ -230,7 +230,9 @@ impl RaftMembershipChange {
     /// `None` for anything that [`RaftMembershipChange::encode`] does not write.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut r = RaftFieldReader(bytes);
-        let (op, id, address) = (r.u8()?, r.u64()?, r.text()?);
+        let op = r.u8()?;
+        let id = r.u64()?;
+        let address = r.text()?;
         if !r.0.is_empty() || id == 0 {
             return None;
         }
@@ -389,7 +391,10 @@ impl HardState {
             2 => RaftMemberDataLossState::Empty,
             _ => return None,
         };
-        let (term, vote, commit, session) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?);
+        let term = r.u64()?;
+        let vote = r.u64()?;
+        let commit = r.u64()?;
+        let session = r.u64()?;
         let count = r.u32()? as usize;
         if count == 0 || count > MAX_CONFS {
             return None;

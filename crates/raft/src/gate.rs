@@ -108,7 +108,8 @@ impl RaftProposalIndexAssigner {
         if phy_offset.saturating_sub(state.committed_phy_offset) > self.max_uncommitted_bytes {
             return Err(RaftProposalRejection::Full);
         }
-        let (term, index) = (state.term, state.next_index);
+        let term = state.term;
+        let index = state.next_index;
         state.next_index += 1;
         let must_wake_driver = state.entries_for_raft_thread.is_empty();
         state.entries_for_raft_thread.push(RaftEntryDescriptor {

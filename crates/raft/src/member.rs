@@ -391,7 +391,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let reported_commit = watermark(&log, hard.commit).ok_or(RaftMemberError::State(
             "the last committed entry cannot be read",
         ))?;
-        let (saved_commit, term) = (hard.commit, hard.term);
+        let saved_commit = hard.commit;
+        let term = hard.term;
         gate.close(RaftProposalRejection::NotLeader);
         let storage = RaftStorage::new(log, hard)?;
         let mut member = Self {
@@ -572,7 +573,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 let staged = std::mem::take(&mut m.entries);
                 let heard = m.kind == RaftPeerMessageType::Heartbeat
                     || m.kind == RaftPeerMessageType::Append;
-                let (from, term, all_voted) = (m.from, m.term, m.elected_unanimously);
+                let from = m.from;
+                let term = m.term;
+                let all_voted = m.elected_unanimously;
                 let snapshot = m.snapshot.take();
                 let compares_logs = (m.kind == RaftPeerMessageType::Append || snapshot.is_some())
                     && term >= self.raw_node.raft.term;
@@ -687,7 +690,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Saves the hard state: term, vote and commit index are durable when this returns.
     fn save(&mut self) -> Result<(), RaftMemberError> {
         let raft = &self.raw_node.raft;
-        let (term, vote, applied) = (raft.term, raft.vote, raft.raft_log.applied);
+        let term = raft.term;
+        let vote = raft.vote;
+        let applied = raft.raft_log.applied;
         let hard = &mut self.raw_node.mut_store().hard_state;
         hard.term = term;
         hard.vote = vote;

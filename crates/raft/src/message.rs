@@ -264,7 +264,9 @@ impl RaftPeerMessage {
         }
         m.index.checked_add(count as u64 + 1)?;
         m.entries.reserve_exact(count);
-        let (mut term, mut end, mut total) = (m.log_term, 0, 0_u64);
+        let mut term = m.log_term;
+        let mut end = 0;
+        let mut total = 0_u64;
         for i in 0..count {
             let entry = RaftEntryDescriptor {
                 index: m.index + 1 + i as u64,

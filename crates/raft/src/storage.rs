@@ -108,7 +108,9 @@ impl<L: RaftEntryLog> RaftStorage<L> {
             } else {
                 RaftEntryKind::Records
             };
-            let (term, phy_offset, len) = (self.log.term(index)?, 0, 0);
+            let term = self.log.term(index)?;
+            let phy_offset = 0;
+            let len = 0;
             Some(to_entry(&RaftEntryDescriptor {
                 index,
                 term,

@@ -340,11 +340,9 @@ impl RemotingClient {
             Arc::clone(&self.inner.shared),
             self.inner.config.credentials.clone(),
         );
-        let (config, service, handle) = (
-            Arc::clone(&self.inner.config),
-            Arc::clone(&self.inner.server_push_service),
-            Arc::clone(&connection),
-        );
+        let config = Arc::clone(&self.inner.config);
+        let service = Arc::clone(&self.inner.server_push_service);
+        let handle = Arc::clone(&connection);
         runtime::task::spawn_tracked(&self.inner.tasks, async move {
             crate::connection::run_over(&handle, stream, &config.connection_limits, &*service)
                 .await;

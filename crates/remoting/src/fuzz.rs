@@ -12,7 +12,8 @@ use crate::signature::{RequestSignatureFields, SigningKey};
 
 /// A header of the PROXY protocol is read or refused, without a wait for more than it has.
 pub fn proxy_header(bytes: &[u8]) {
-    let (mut text, mut binary) = (bytes, bytes);
+    let mut text = bytes;
+    let mut binary = bytes;
     let context = &mut Context::from_waker(Waker::noop());
     assert!(pin!(read_v1(&mut text)).poll(context).is_ready());
     assert!(pin!(read_v2(&mut binary)).poll(context).is_ready());
@@ -31,7 +32,8 @@ pub fn signed_request(bytes: &[u8]) {
 
 /// Each line is a header. It reads the same with the cache, whatever the cache has seen before.
 pub fn header_cache(bytes: &[u8]) {
-    let (kind, mut cache) = (SerializeType::Json, RemotingHeaderCache::default());
+    let kind = SerializeType::Json;
+    let mut cache = RemotingHeaderCache::default();
     let owned =
         |view: RemotingHeaderView<'_>| RemotingCommand::from_view(&view, kind, Bytes::new());
     for header in bytes.split(|byte| *byte == b'\n') {

@@ -256,13 +256,15 @@ async fn accept_loop(
             () = shutdown.cancelled() => return Ok(()),
             () = asked.cancelled() => break,
             (stream, peer) = connections.accept(&listener) => {
-                let (health, collector) = (Arc::clone(&health), Arc::clone(&collector));
+                let health = Arc::clone(&health);
+                let collector = Arc::clone(&collector);
                 // Only programs on this machine can need the port.
                 let local = stream.local_addr().is_ok_and(|own| own.ip() == peer.ip());
                 let given_up = given_up.clone().filter(|_| local);
                 connections.spawn(stream, peer, move |request| {
                     let release = given_up.clone().filter(|_| request.method().as_str() == listen::RELEASE);
-                    let (health, collector) = (Arc::clone(&health), Arc::clone(&collector));
+                    let health = Arc::clone(&health);
+                    let collector = Arc::clone(&collector);
                     async move {
                         Ok(match release {
                             Some(given_up) => given_up.release().await,

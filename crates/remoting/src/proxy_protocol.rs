@@ -213,7 +213,8 @@ mod tests {
             balancer.write_all(beginning).await.unwrap();
             let (stream, peer) = listener.accept().await.unwrap();
             stream.readable().await.unwrap();
-            let (mut stream, trusted) = (TcpStream::from(stream), TrustedProxies::default());
+            let mut stream = TcpStream::from(stream);
+            let trusted = TrustedProxies::default();
             tokio::time::pause();
             let read = trusted.client_address(&mut stream, peer);
             assert_eq!(timeout(HEADER_TIMEOUT * 2, read).await, Ok(None));

@@ -61,7 +61,9 @@ pub async fn serve<S: RemotingService>(
                     let opened = Arc::new(OnceLock::<Weak<Connection>>::new());
                     let known = Arc::clone(&opened);
                     let is_identified = move || known.get().and_then(Weak::upgrade).is_some_and(|known| known.is_identified());
-                    let (limits, service, shared) = (Arc::clone(&config), Arc::clone(&service), Arc::clone(&shared));
+                    let limits = Arc::clone(&config);
+                    let service = Arc::clone(&service);
+                    let shared = Arc::clone(&shared);
                     let task = async move {
                         let _slot = slot;
                         let Some(connection) = open(&mut stream, peer, &limits, &shared).await else { return };

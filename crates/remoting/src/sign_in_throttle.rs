@@ -39,7 +39,8 @@ mod tests {
 
     #[test]
     fn delays_begin_after_a_burst_have_a_limit_and_end() {
-        let (throttle, now) = (SignInThrottle::default(), Instant::now());
+        let throttle = SignInThrottle::default();
+        let now = Instant::now();
         for _ in 0..BURST {
             assert_eq!(throttle.record_failure(now), Duration::ZERO);
         }

@@ -307,7 +307,8 @@ impl TlsContext {
         let client = self.client.as_ref();
         let client =
             client.map(|c| Ok::<_, TlsSetupError>((c, certificates::client(&self.settings)?)));
-        let (server, peers) = (server.transpose()?, peers.transpose()?);
+        let server = server.transpose()?;
+        let peers = peers.transpose()?;
         let client = client.transpose()?;
         if let Some((old, new)) = &server {
             new.check_expiry(&old.read(), &self.settings.server)?;

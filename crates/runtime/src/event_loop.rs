@@ -74,7 +74,8 @@ impl EventLoop {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let (event_loop, task) = (self.clone(), Box::pin(task));
+        let event_loop = self.clone();
+        let task = Box::pin(task);
         async move {
             event_loop.start(task).fallible().await;
         }
@@ -237,8 +238,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_task_spawned_by_a_task_runs_after_those_that_were_ready_on_the_same_driver() {
-        let (event_loop, (polled, order)) = (EventLoop::default(), mpsc::channel());
-        let (inner, last, (done, ended)) = (event_loop.clone(), polled.clone(), oneshot::channel());
+        let event_loop = EventLoop::default();
+        let (polled, order) = mpsc::channel();
+        let inner = event_loop.clone();
+        let last = polled.clone();
+        let (done, ended) = oneshot::channel();
         let (count, counted) = oneshot::channel();
         event_loop.spawn(async move {
             inner.spawn(async move {
@@ -256,7 +260,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_task_that_blocks_its_driver_does_not_hold_up_later_ones() {
         let event_loop = EventLoop::default();
-        let ((unblock, blocked), (begin, begun)) = (mpsc::channel(), oneshot::channel());
+        let (unblock, blocked) = mpsc::channel();
+        let (begin, begun) = oneshot::channel();
         event_loop.spawn(async move {
             begin.send(()).unwrap();
             blocked.recv().unwrap()
@@ -270,7 +275,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_relieved_loop_has_timers_while_the_worker_that_polled_them_is_stuck() {
         for is_stuck_in_loop in [true, false] {
-            let (event_loop, (unblock, blocked)) = (EventLoop::default(), mpsc::channel());
+            let event_loop = EventLoop::default();
+            let (unblock, blocked) = mpsc::channel();
             let (done, ended) = mpsc::channel();
             let stuck = async move {
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -345,7 +351,8 @@ mod tests {
     #[test]
     fn queued_tasks_are_dropped_with_the_runtime() {
         let runtime = tokio::runtime::Builder::new_current_thread().build();
-        let (runtime, (task, mut dropped)) = (runtime.unwrap(), endless());
+        let runtime = runtime.unwrap();
+        let (task, mut dropped) = endless();
         runtime.block_on(async { EventLoop::default().spawn(task) });
         drop(runtime);
         assert_eq!(

@@ -144,7 +144,8 @@ impl ControllerLeaderState {
         {
             return None;
         }
-        let (mut table, mut changed_groups) = (self.committed_table.clone(), BTreeSet::new());
+        let mut table = self.committed_table.clone();
+        let mut changed_groups = BTreeSet::new();
         for (group, change) in std::mem::take(&mut self.staged_changes_by_broker_name) {
             let is_applied = table.apply(change);
             debug_assert!(is_applied, "a group has one change at a time");

@@ -109,7 +109,8 @@ pub(super) fn open(
     identity: String,
 ) -> Result<(ControllerRaftLog, HardStateFile, Option<HardState>), ControllerStoreError> {
     use ControllerStoreError::Damaged;
-    let (path, state_path) = (directory.join(LOG_FILE), directory.join(HARD_STATE_FILE));
+    let path = directory.join(LOG_FILE);
+    let state_path = directory.join(HARD_STATE_FILE);
     let state = read_if_exists(&state_path)?
         .map(|bytes| HardState::decode(&bytes).ok_or(Damaged(HARD_STATE_FILE)))
         .transpose()?;

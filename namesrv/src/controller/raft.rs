@@ -104,7 +104,8 @@ impl ControllerRaftDriver {
     /// Runs until it is stopped. After a failure, such as a full disk, it begins again from the
     /// files, as a new process would.
     pub(super) fn run(self, events: &Receiver<ControllerRaftThreadEvent>) {
-        let (settings, shared) = (Arc::clone(&self.settings), Arc::clone(&self.shared));
+        let settings = Arc::clone(&self.settings);
+        let shared = Arc::clone(&self.shared);
         let outboxes = self.outbox_by_peer_id.clone();
         let mut outage = LogThrottle::default();
         let mut opened = Ok(self);
@@ -219,7 +220,8 @@ impl ControllerRaftDriver {
 
     /// Shows the role and what is committed to the tasks of requests.
     fn publish(&mut self) -> Result<(), ControllerRaftDriverError> {
-        let (role, applied) = (self.member.role(), self.member.compactable());
+        let role = self.member.role();
+        let applied = self.member.compactable();
         let leads = role.role == RaftRole::Leading;
         let followed = role
             .leader
@@ -233,8 +235,10 @@ impl ControllerRaftDriver {
         let begins = leads && state.leadership.is_none();
         if begins {
             // The member is `Leading` only when the entries of earlier terms are committed.
-            let (table, voters) = (self.member.log().last_table()?, self.settings.peers.len());
-            let (timeout, now) = (self.settings.election_timeout, self.shared.now());
+            let table = self.member.log().last_table()?;
+            let voters = self.settings.peers.len();
+            let timeout = self.settings.election_timeout;
+            let now = self.shared.now();
             state.leadership = Some(ControllerLeaderState::new(
                 role.term, table, voters, timeout, now,
             ));
@@ -275,7 +279,8 @@ impl ControllerRaftDriver {
             return Ok(());
         }
         let log = self.member.log_mut();
-        let (index, is_long) = (log.last_index() + 1, log.entry_count() > MAX_LOG_ENTRIES);
+        let index = log.last_index() + 1;
+        let is_long = log.entry_count() > MAX_LOG_ENTRIES;
         let (term, frame) = {
             let mut state = self.shared.state.lock();
             let Some(own) = &mut state.leadership else {
@@ -287,7 +292,8 @@ impl ControllerRaftDriver {
             };
             (term, serde_json::to_string(table).map_err(io::Error::from)?)
         };
-        let (kind, length) = (RaftEntryKind::Tables, frame.len() as u32);
+        let kind = RaftEntryKind::Tables;
+        let length = frame.len() as u32;
         let stamped = self
             .proposal_sequencer
             .stamp_as(term, index, kind, log.end(), length);
@@ -318,7 +324,9 @@ impl ControllerRaftDriver {
 fn log_change(old: Option<&ControllerBrokerGroupState>, row: &ControllerBrokerGroupState) {
     let group = row.broker_name.escape_debug();
     if old.is_none_or(|old| old.epoch != row.epoch) {
-        let (master, epoch, reason) = (row.member_name(row.master), row.epoch, row.election.reason);
+        let master = row.member_name(row.master);
+        let epoch = row.epoch;
+        let reason = row.election.reason;
         tracing::info!(
             "controller: {master} is the master of {group} in epoch {epoch} ({reason}); in sync: {}",
             row.in_sync_names()

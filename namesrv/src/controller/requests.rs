@@ -245,7 +245,8 @@ impl ControllerRequestProcessor {
         request: &RemotingRequestView<'_>,
         error: &ControllerRequestError,
     ) -> Duration {
-        let (now, what) = (Instant::now(), request::name(request.header.code));
+        let now = Instant::now();
+        let what = request::name(request.header.code);
         let total = self.refused_requests.fetch_add(1, Ordering::Relaxed) + 1;
         if self.refusal_log_throttle.lock().record_failure(now, what) {
             tracing::warn!(from = %connection.peer(), what, total, "audit: refused: {error}");
@@ -270,7 +271,8 @@ impl ControllerRequestProcessor {
         local: Option<&mut ControllerConnectionState>,
         view: &RemotingRequestView<'_>,
     ) -> Result<Option<RemotingCommand>> {
-        let (code, this) = (view.header.code, Arc::clone(self));
+        let code = view.header.code;
+        let this = Arc::clone(self);
         match (code, local) {
             (request::CONTROLLER_GET_METADATA_INFO, _) => {
                 return Ok(Some(success().with_header(&self.metadata())));
@@ -306,7 +308,8 @@ impl ControllerRequestProcessor {
                     self.authorize(connection, view)?;
                     reserve(&self.pending_change_permits, view)?
                 };
-                let (command, may_forward) = (view.to_command(), local.is_none());
+                let command = view.to_command();
+                let may_forward = local.is_none();
                 let work = async move {
                     match this.administer(&command).await {
                         Err(NotLeader) if may_forward => this.forward(command).await,
@@ -347,8 +350,10 @@ impl ControllerRequestProcessor {
         permit: OwnedSemaphorePermit,
         work: impl Future<Output = Result<RemotingCommand>> + Send + 'static,
     ) {
-        let (this, connection) = (Arc::clone(self), Arc::clone(connection));
-        let (code, target) = (view.header.code, view.reply_key());
+        let this = Arc::clone(self);
+        let connection = Arc::clone(connection);
+        let code = view.header.code;
+        let target = view.reply_key();
         runtime::task::spawn_tracked(&self.tasks, async move {
             let _permit = permit;
             if let Some(result) = this.shutdown.run_until_cancelled(work).await {
@@ -378,7 +383,8 @@ impl ControllerRequestProcessor {
     }
 
     fn metadata(&self) -> GetMetaDataResponseHeader {
-        let (settings, is_leader) = (&self.settings, self.term().is_ok());
+        let settings = &self.settings;
+        let is_leader = self.term().is_ok();
         let own = settings.peers.get(&settings.raft_id).filter(|_| is_leader);
         let leader = own.or_else(|| self.followed());
         let peers = settings.peers.values();
@@ -396,7 +402,8 @@ impl ControllerRequestProcessor {
 
     /// Returns the Raft id of the sender.
     fn receive_raft_message(&self, view: &RemotingRequestView<'_>) -> Result<u64> {
-        let (command, own) = (view.to_command(), self.settings.identity());
+        let command = view.to_command();
+        let own = self.settings.identity();
         if command.ext(IDENTITY_FIELD) != Some(own.as_str()) {
             return Err(invalid(format!(
                 "this name server belongs to the controller {own}: controllerDLegerGroup and the ids in controllerDLegerPeers must be the same on all"
@@ -404,7 +411,8 @@ impl ControllerRequestProcessor {
         }
         let (message, frames) =
             transport::decode(&command.body).ok_or_else(|| invalid("malformed Raft message"))?;
-        let (from, id) = (message.from, self.settings.raft_id);
+        let from = message.from;
+        let id = self.settings.raft_id;
         if message.to != id || from == id || !self.settings.peers.contains_key(&from) {
             return Err(invalid(
                 "this name server has another controllerDLegerSelfId than the sender expects",
@@ -565,7 +573,8 @@ impl ControllerRequestProcessor {
             .map(i64::unsigned_abs);
         let request = |own: &mut ControllerLeaderState, now| {
             let epoch = row_of(own, &fields.cluster_name, group)?.map_or(0, |row| row.epoch);
-            let (table, times) = (&own.committed_table, (now, runtime::time::unix_ms()));
+            let table = &own.committed_table;
+            let times = (now, runtime::time::unix_ms());
             match own
                 .master_elector
                 .promote(table, group, target, fields.accept_loss, times)?
@@ -709,7 +718,8 @@ fn replicas_info(status: &BrokerGroupFailoverStatus) -> Option<ReplicasInfo> {
     });
     let (in_sync_replicas, not_in_sync_replicas) =
         replicas.partition(|replica| row.in_sync.contains(&replica.broker_id));
-    let (master, has_master) = (master_header(row), status.problem.is_none());
+    let master = master_header(row);
+    let has_master = status.problem.is_none();
     Some(ReplicasInfo {
         master_broker_id: has_master.then_some(row.master),
         master_address: has_master.then_some(master.master_address),

@@ -65,7 +65,8 @@ pub(super) struct RaftPeerSender {
 
 impl RaftPeerSender {
     pub(super) async fn run(self, mut bodies: mpsc::Receiver<Bytes>) {
-        let (peer, address) = (&self.peer, &self.peer.address);
+        let peer = &self.peer;
+        let address = &self.peer.address;
         let mut outage = LogThrottle::for_starting_peer(Instant::now());
         while let Some(body) = bodies.recv().await {
             let request = RemotingCommand::request(request_code::CONTROLLER_RAFT_MESSAGE)

@@ -659,7 +659,8 @@ proptest::proptest! {
     fn any_sequence_keeps_the_invariants(steps in proptest::collection::vec((0..4u8, 0..3usize, 0..3i64, 0..4usize, 0..3i64, proptest::bool::ANY), 0..60)) {
         let mut routes = RouteInfoManager::default();
         for (kind, name, id, addr, version, acting) in steps {
-            let (name, addr) = (["a", "b", "c"][name], ["1:1", "2:1", "3:1", "4:1"][addr]);
+            let name = ["a", "b", "c"][name];
+            let addr = ["1:1", "2:1", "3:1", "4:1"][addr];
             // In reality one address belongs to one broker name.
             let addr = format!("{name}-{addr}");
             let mut b = broker(name, id, &addr, &["T", "U"]).version(version).state_version(version);

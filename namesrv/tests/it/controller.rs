@@ -196,7 +196,8 @@ impl TestMember {
             Some(self.send(&leader.address).await).filter(RemotingCommand::is_success)
         });
         let answer: ReplicaHeartbeatResponse = answered.await.json().unwrap();
-        let (row, report) = (answer.state?, &mut self.report);
+        let row = answer.state?;
+        let report = &mut self.report;
         if report.seen_epoch != row.epoch {
             report.activity = if row.master == report.id {
                 ReplicaActivityInEpoch::Leading
@@ -244,10 +245,8 @@ async fn keep_beating<const N: usize>(controller: &TestController, mut all: [&mu
 
 /// Member 1 as master, and member 2 in sync.
 async fn pair(controller: &TestController) -> (TestMember, TestMember, ControllerBrokerGroupState) {
-    let (mut master, mut slave) = (
-        TestMember::new(controller, 1, 2),
-        TestMember::new(controller, 2, 2),
-    );
+    let mut master = TestMember::new(controller, 1, 2);
+    let mut slave = TestMember::new(controller, 2, 2);
     eventually("the first election", async || {
         slave.beat(controller).await;
         master.beat(controller).await
@@ -313,7 +312,9 @@ async fn an_empty_volume_has_no_vote_until_it_has_copied_the_compacted_log() {
     let mut controller = TestController::start(3).await;
     let (mut master, _slave, row) = pair(&controller).await;
     controller.await_copies(&row).await;
-    let (holder, behind, emptied) = (0, 1, 2);
+    let holder = 0;
+    let behind = 1;
+    let emptied = 2;
     controller.peers[behind].stop().await;
     for _ in 0..5 {
         master.propose(&controller, &[1]).await;
@@ -370,7 +371,8 @@ async fn without_a_majority_nothing_is_confirmed_and_routes_are_served() {
     for peer in (0..3).filter(|peer| *peer != leader) {
         controller.peers[peer].stop().await;
     }
-    let (alone, admin) = (&controller.peers[leader], controller.admin(leader));
+    let alone = &controller.peers[leader];
+    let admin = controller.admin(leader);
     // The lease has not ended yet, but the change cannot be committed.
     master.report.proposed_in_sync = Some([1].into());
     let answer = master.send(&alone.address).await;
@@ -601,7 +603,8 @@ async fn with_an_account_only_its_owner_changes_anything() {
     for peer in &controller.peers {
         assert!(peer.has_metric("rocketmq_controller_requests_refused_total 12"));
     }
-    let (guesser, began) = (signed_as("old", "wrong"), tokio::time::Instant::now());
+    let guesser = signed_as("old", "wrong");
+    let began = tokio::time::Instant::now();
     for _ in 0..BURST + 5 {
         let request = RemotingCommand::request(request::CLEAN_BROKER_DATA);
         let answer = guesser.invoke(&controller.peers[0].address, request, TIMEOUT);
@@ -626,7 +629,8 @@ async fn with_an_account_only_its_owner_changes_anything() {
 async fn another_list_of_peers_is_refused_on_the_network_and_at_the_start() {
     let mut controller = TestController::start(1).await;
     controller.leader().await;
-    let (admin, peer) = (controller.admin(0), &mut controller.peers[0]);
+    let admin = controller.admin(0);
+    let peer = &mut controller.peers[0];
     for (identity, expected) in [
         ("group1(n0,n1)", "the same on all"),
         ("group1(n0)", "malformed"),

@@ -428,11 +428,9 @@ async fn a_name_server_may_be_told_to_wait_for_its_brokers() {
 /// brokers' own at the same time.
 #[tokio::test]
 async fn clients_outside_get_other_addresses() {
-    let (port, other, secured) = (
-        harness::free_port(),
-        harness::free_port(),
-        harness::free_port(),
-    );
+    let port = harness::free_port();
+    let other = harness::free_port();
+    let secured = harness::free_port();
     let listeners = [
         ("public", port, None),
         ("other", other, None),

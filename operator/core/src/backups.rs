@@ -71,7 +71,8 @@ pub fn status_from_progress(
     responses: &[(BackupSourcePod, BackupProgress)],
     now: &Time,
 ) -> RocketBackupStatus {
-    let (mut groups, mut waits) = (Vec::new(), Vec::new());
+    let mut groups = Vec::new();
+    let mut waits = Vec::new();
     for (target, response) in responses {
         match (response, &target.pod) {
             (BackupProgress::Done { time, bytes }, Some(pod)) => {

@@ -231,7 +231,8 @@ mod tests {
             ),
         ] {
             let found = found(listener.clone());
-            let (broker, grpc) = (&found.brokers["demo-broker-0-1"], found.grpc_endpoints());
+            let broker = &found.brokers["demo-broker-0-1"];
+            let grpc = found.grpc_endpoints();
             let all = [
                 found.name_servers.clone().unwrap(),
                 broker.clone(),

@@ -554,7 +554,8 @@ fn keep_claims(
         let Some(spec) = &mut set.spec else { continue };
         let asked = spec.volume_claim_templates.take().unwrap_or_default();
         if let (Some(to), Some(from)) = (claim_size(&asked), claim_size(&there)) {
-            let (bytes, now) = (size_bytes(&to), size_bytes(&from));
+            let bytes = size_bytes(&to);
+            let now = size_bytes(&from);
             let least = smaller(Some(from.clone()), smallest).unwrap_or_default();
             let changes_class = is_broker && claim_class(&asked) != claim_class(&there);
             if changes_class || bytes >= now && bytes > size_bytes(&least) {

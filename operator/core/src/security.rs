@@ -225,7 +225,8 @@ pub fn issue_certificate(
     authority: &SecretData,
     now: i64,
 ) -> Result<SecretData, rcgen::Error> {
-    let (name, namespace) = (&cluster.name, &cluster.namespace);
+    let name = &cluster.name;
+    let namespace = &cluster.namespace;
     let servers = names::name_server(name);
     let mut hosts = vec![
         servers.clone(),
@@ -326,10 +327,8 @@ mod tests {
 
     #[test]
     fn the_brokers_get_both_users() {
-        let (admin, own) = (
-            user(ADMIN, [7; 16]),
-            user(&crate::names::internal_username(1), [8; 16]),
-        );
+        let admin = user(ADMIN, [7; 16]);
+        let own = user(&crate::names::internal_username(1), [8; 16]);
         assert_eq!(admin[PASSWORD], "07".repeat(16));
         let all = broker_secret_data(&own, &admin);
         assert_eq!(

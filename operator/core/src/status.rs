@@ -964,7 +964,8 @@ fn groups_at_minimum_quorum(
         .filter(|group| group.brokers.iter().any(|broker| is_missing(&broker.pod)))
         .filter_map(|group| {
             let elected = group.elected.as_ref()?;
-            let (there, all) = (elected.active.len(), elected.voters.len());
+            let there = elected.active.len();
+            let all = elected.voters.len();
             let needed = ObservedRaftGroup::quorum(all);
             (all > 1 && there <= needed && there < all).then(|| {
                 format!(

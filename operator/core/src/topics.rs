@@ -647,11 +647,13 @@ pub fn status(
     failures: &MetadataChangeFailures,
     now: &Time,
 ) -> MetadataResourceStatus {
-    let (name, noun) = (&declaration.name, kind.noun());
+    let name = &declaration.name;
+    let noun = kind.noun();
     let owner = owners.get(name.as_str());
     if let Some(owner) = owner.filter(|owner| owner.id() != declaration.id()) {
         let other = if owner.is_tenant == declaration.is_tenant {
-            let (resource, object) = (kind.resource(), &owner.object);
+            let resource = kind.resource();
+            let object = &owner.object;
             format!("{resource} {object}, which is older: delete one of the two")
         } else {
             "the namespace of the RocketCluster: choose another name".to_owned()
@@ -676,7 +678,9 @@ pub fn status(
     if let Some(problem) = &declaration.problem {
         return reconciled(problem.conditions(), None);
     }
-    let (mut refused, mut waits, mut left) = (Vec::new(), Vec::new(), Vec::new());
+    let mut refused = Vec::new();
+    let mut waits = Vec::new();
+    let mut left = Vec::new();
     if let Some(secret) = &declaration.secret {
         left.push(format!("its password is in the Secret {secret}"));
     }

@@ -957,7 +957,8 @@ fn check_security(
         overlap,
         RenewalSpec::OVERLAP,
     );
-    let (of_brokers, of_name_servers) = (&spec.broker.config, &spec.name_server.config);
+    let of_brokers = &spec.broker.config;
+    let of_name_servers = &spec.name_server.config;
     if security.authentication.is_some() {
         let owner = "spec.security.authentication";
         problems.owned_keys(

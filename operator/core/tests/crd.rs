@@ -108,7 +108,8 @@ fn exactly_the_objects_that_turn_a_feature_on_are_atomic() {
             if is_embedded || !field["properties"].is_object() {
                 continue;
             }
-            let (mut with, path) = (spec.clone(), format!("{pointer}/{name}"));
+            let mut with = spec.clone();
+            let path = format!("{pointer}/{name}");
             let is_atomic = field["x-kubernetes-map-type"] == "atomic";
             let object = &mut with.pointer_mut(pointer).unwrap()[name];
             if field["required"].is_null() {

@@ -200,7 +200,8 @@ impl ClusterAdmin for RemotingClusterAdmin {
         &self,
         request: InspectServersRequest,
     ) -> BTreeMap<String, ObservedServerStatus> {
-        let (with_inventory, with_users) = (request.inventory, request.users);
+        let with_inventory = request.inventory;
+        let with_users = request.users;
         let with_readers = request.readers;
         let unread = request.unread.as_deref();
         let asked = stream::iter(request.name_servers).map(|target| async move {
@@ -336,7 +337,8 @@ impl ClusterAdmin for RemotingClusterAdmin {
         name_server: &str,
         addresses: &BTreeMap<String, Option<String>>,
     ) -> Result<(), AdminRequestError> {
-        let (admin, space) = (&self.admin, EXTERNAL_ADDRESSES);
+        let admin = &self.admin;
+        let space = EXTERNAL_ADDRESSES;
         let known = admin.kv_list_of(name_server, space).await?;
         for (own, external) in addresses {
             if let Some(external) = external.as_ref().filter(|new| known.get(own) != Some(new)) {

@@ -52,10 +52,8 @@ pub async fn execute(
                 .add(WaitReason::MembershipChangeFailed, Some(why)),
         }
     }
-    let (not_scaled, not_announced) = (
-        executor.scale().await.err(),
-        executor.publish_external_addresses().await,
-    );
+    let not_scaled = executor.scale().await.err();
+    let not_announced = executor.publish_external_addresses().await;
     report
         .waiting
         .add(WaitReason::MetadataCopyFailed, not_scaled);
@@ -85,7 +83,8 @@ impl ReconcilePlanExecutor<'_> {
     }
 
     async fn change_members(&self, step: &PlannedMembershipStep) -> Result<ClusterEvent, String> {
-        let (leader, change) = (&step.leader, &step.change);
+        let leader = &step.leader;
+        let change = &step.change;
         let address = self
             .address(leader)
             .ok_or_else(|| format!("{leader} has no address"))?;
@@ -109,9 +108,11 @@ impl ReconcilePlanExecutor<'_> {
 
     /// Carries out the steps towards another number of groups.
     async fn scale(&self) -> Result<(), String> {
-        let (scaling, namespace) = (&self.plan.scaling, &self.plan.cluster.namespace);
+        let scaling = &self.plan.scaling;
+        let namespace = &self.plan.cluster.namespace;
         for copy in &scaling.copies {
-            let (from, to) = (&copy.from, &copy.to);
+            let from = &copy.from;
+            let to = &copy.to;
             let Some((source, target)) = self.address(from).zip(self.address(to)) else {
                 continue;
             };
@@ -119,7 +120,8 @@ impl ReconcilePlanExecutor<'_> {
                 .copy_metadata(&source, &target, copy)
                 .await
                 .map_err(|e| format!("{to} does not have the topics of {from} yet: {e}"))?;
-            let (topics, groups) = (copy.topics.len(), copy.consumer_groups.len());
+            let topics = copy.topics.len();
+            let groups = copy.consumer_groups.len();
             tracing::info!(namespace, from, to, topics, groups, "metadata copied");
         }
         if scaling.orders.is_empty() {
@@ -151,7 +153,8 @@ impl ReconcilePlanExecutor<'_> {
             .values()
             .find_map(|own| own.missing.clone());
         for (pod, ip) in listeners::name_servers(&self.plan.cluster, self.observed) {
-            let (name, server) = (&pod.name, host_port(ip, NAME_SERVER_PORT));
+            let name = &pod.name;
+            let server = host_port(ip, NAME_SERVER_PORT);
             if let Err(e) = self.admin.publish_external_addresses(&server, &table).await {
                 missing.get_or_insert_with(|| {
                     format!("{name} does not take the addresses of the listeners: {e}")

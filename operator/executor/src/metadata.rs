@@ -270,7 +270,8 @@ impl RemotingMetadataAdmin {
     }
 
     async fn write(&self, broker: &str, changes: &[PlannedMetadataChange]) -> admin::Result<()> {
-        let (mut topic_config_list, mut group_config_list) = (Vec::new(), Vec::new());
+        let mut topic_config_list = Vec::new();
+        let mut group_config_list = Vec::new();
         for change in changes {
             let before = change.before.as_ref();
             let none = BTreeMap::new();

@@ -29,7 +29,8 @@ pub(crate) async fn inspect(
     admin: &AdminClient,
     target: &SourceToInspect,
 ) -> Result<ObservedSourceBroker, String> {
-    let (name, cluster) = (&target.broker_name, &target.cluster_name);
+    let name = &target.broker_name;
+    let cluster = &target.cluster_name;
     let table = admin.cluster_info().await;
     let table =
         table.map_err(|e| format!("the old name servers do not answer the operator: {e}"))?;

@@ -100,7 +100,8 @@ async fn check_sends(
             .as_ref()
             .filter(|server| is_master(&server.replication))?;
         let address = host_port(pod.ip.as_ref()?, pod.port.unwrap_or(BROKER_PORT));
-        let (pod, group) = (pod.name.clone(), cluster.broker.name(group));
+        let pod = pod.name.clone();
+        let group = cluster.broker.name(group);
         Some(async move {
             let result = servers.check_send(&address, &group).await;
             (pod, result.map_err(|error| error.to_string()))

@@ -45,7 +45,8 @@ pub(super) async fn apply(
     };
     let (mut optional, needed): (Vec<_>, Vec<_>) =
         objects.services.iter().cloned().partition(is_for_people);
-    let (wanted, live) = (&objects.network_policies, &seen.network_policies);
+    let wanted = &objects.network_policies;
+    let live = &seen.network_policies;
     let policies = if seen.stateful_sets.is_empty() {
         // The first pods must not start open to everybody.
         apply_all(context, cluster, wanted, live).await?;
@@ -215,7 +216,8 @@ async fn apply_one<K>(
 where
     K: ManagedResource,
 {
-    let (api, name) = (api::<K>(context, cluster), object.name_any());
+    let api = api::<K>(context, cluster);
+    let name = object.name_any();
     let text = object.text();
     let key = key::<K>(cluster, &name);
     let live = children.get(&name);
@@ -543,7 +545,8 @@ impl ManagedResource for Service {
     const NAME: &'static str = "Service";
 
     fn foreign_fields_patch(&self, live: &Self) -> Option<Value> {
-        let (ours, live) = (self.spec.as_ref()?, live.spec.as_ref()?);
+        let ours = self.spec.as_ref()?;
+        let live = live.spec.as_ref()?;
         let keys = |spec: &ServiceSpec| -> BTreeSet<(i32, Option<String>)> {
             spec.ports
                 .iter()

@@ -255,10 +255,8 @@ pub(super) fn parse_placements(text: Option<&String>) -> TopicPlacements {
 fn parse_claim(line: &str) -> Option<(String, TenantClaim)> {
     let (name, rest) = line.split_once(' ')?;
     let (namespace, queues) = rest.split_once(' ')?;
-    let (namespace, queues) = (
-        namespace.to_owned(),
-        queues.parse::<u32>().ok()?.try_into().ok()?,
-    );
+    let namespace = namespace.to_owned();
+    let queues = queues.parse::<u32>().ok()?.try_into().ok()?;
     Some((name.to_owned(), TenantClaim { namespace, queues }))
 }
 

@@ -282,7 +282,8 @@ async fn reconcile_cluster(
             pod_events::latest_warnings(context, cluster, &validated, &seen.observed).await;
         seen.observed.events.clone_from(&events);
         // Until the next read, these reasons count.
-        let (namespace, name) = (&validated.namespace, &validated.name);
+        let namespace = &validated.namespace;
+        let name = &validated.name;
         let add = |known: &mut CompressedClusterSnapshot| known.events = events;
         context.snapshots.complete(namespace, name, add);
     }
@@ -330,7 +331,8 @@ async fn observe(
     cluster: &RocketCluster,
     validated: &ValidatedClusterSpec,
 ) -> Result<(ClusterSnapshot, Option<ReconcilePlan>), Error> {
-    let (namespace, name) = (&validated.namespace, &validated.name);
+    let namespace = &validated.namespace;
+    let name = &validated.name;
     let status = cluster.status.as_ref();
     let rolls = reports_rolling(status);
     // Another spec may need Secrets that do not exist yet.
@@ -408,7 +410,8 @@ async fn execute(
     done.waiting.add(WaitReason::Revision, pending);
     done.refusals.extend(refused);
     for event in &done.events {
-        let (about, kind) = (reference(cluster), EventType::Normal);
+        let about = reference(cluster);
+        let kind = EventType::Normal;
         context
             .record_event(&about, kind, event.reason, event.action, &event.note)
             .await;
@@ -522,7 +525,8 @@ fn retry(
     what: &str,
     error: &Error,
 ) -> Action {
-    let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
+    let namespace = object.namespace().unwrap_or_default();
+    let name = object.name_any();
     let pause = context.next_backoff(&namespace, counted);
     context.metrics.record_failure(error.reason());
     tracing::warn!(namespace, name, %error, pause_seconds = pause.as_secs(), "{what} stopped");

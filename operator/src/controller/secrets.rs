@@ -133,7 +133,8 @@ pub(super) async fn cluster_admin(
     validated: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Result<Arc<dyn ClusterAdmin>, Error> {
-    let (namespace, name) = (&validated.namespace, &validated.name);
+    let namespace = &validated.namespace;
+    let name = &validated.name;
     let secrets = SecretReconciler {
         context,
         cluster,
@@ -218,7 +219,8 @@ impl SecretReconciler<'_> {
     ) -> Result<Option<OperatorClientCredentials>, Error> {
         let now = effective_security(self.validated, observed);
         if now.authentication.is_none() {
-            let (namespace, cluster) = (&self.validated.namespace, &self.validated.name);
+            let namespace = &self.validated.namespace;
+            let cluster = &self.validated.name;
             self.context.broker_passwords.forget(namespace, cluster);
         }
         if now.is_disabled() {
@@ -300,13 +302,12 @@ impl SecretReconciler<'_> {
         admin: &SecretData,
     ) -> Result<Option<SecretData>, Error> {
         let cluster = &self.validated.name;
-        let (name, user) = (
-            names::internal_secret(cluster, number),
-            names::internal_username(number),
-        );
+        let name = names::internal_secret(cluster, number);
+        let user = names::internal_username(number);
         // Running brokers know only the password with which they started. If the Secret was
         // deleted, it gets the same one again.
-        let (known, namespace) = (&self.context.broker_passwords, &self.validated.namespace);
+        let known = &self.context.broker_passwords;
+        let namespace = &self.validated.namespace;
         let make = || {
             let password = known.get(namespace, cluster, number);
             Ok(match password {
@@ -394,7 +395,8 @@ impl SecretReconciler<'_> {
             resource_version: secret.resource_version(),
             ..ObjectMeta::default()
         };
-        let (name, data) = (secret.name_any(), SecretData::new());
+        let name = secret.name_any();
+        let data = SecretData::new();
         patch(&self.api, &name, &metadata, &data, &[])
             .await
             .map(drop)

@@ -67,7 +67,8 @@ pub(super) async fn write_failed(
     seen: Option<(&ReconcilePlan, &ObservedCluster)>,
     error: &Error,
 ) -> Result<(), Error> {
-    let (before, now) = (cluster.status.as_ref(), now());
+    let before = cluster.status.as_ref();
+    let now = now();
     let known = seen.map(|(plan, observed)| status::status(plan, observed, before, &now));
     let generation = cluster.metadata.generation;
     let status = status::failed(
@@ -92,7 +93,8 @@ pub(super) async fn write_unreadable(
     object: &RocketClusterParseResult,
 ) {
     if let Some(conditions) = unreadable::report(context, object).await {
-        let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
+        let namespace = object.namespace().unwrap_or_default();
+        let name = object.name_any();
         context
             .metrics
             .set_conditions(&namespace, &name, &conditions);
@@ -105,7 +107,8 @@ pub(super) async fn write(
     before: Option<&RocketClusterStatus>,
     status: &RocketClusterStatus,
 ) -> Result<(), Error> {
-    let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
+    let namespace = object.namespace().unwrap_or_default();
+    let name = object.name_any();
     context
         .metrics
         .set_conditions(&namespace, &name, &status.conditions);

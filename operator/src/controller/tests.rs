@@ -816,7 +816,8 @@ async fn a_spec_with_an_unknown_field_changes_nothing_and_keeps_its_status() {
         o["status"]["newer"] = json!(1)
     });
     let status = || fake.get("rocketclusters", "demo").unwrap()["status"].take();
-    let (mut before, progressing) = (status(), condition(&fake, "demo", "Progressing"));
+    let mut before = status();
+    let progressing = condition(&fake, "demo", "Progressing");
     let mut spec =
         json!({"mode": "multi-master", "broker": {"groups": 3}, "security": {"audit": {}}});
     fake.user_applies("demo", spec.clone());
@@ -1829,10 +1830,8 @@ async fn name_servers_learn_the_addresses_for_clients_outside() {
         .iter()
         .zip([30_003, 30_012])
     {
-        let (own, pod) = (
-            broker["address"].as_str().unwrap(),
-            broker["pod"].as_str().unwrap(),
-        );
+        let own = broker["address"].as_str().unwrap();
+        let pod = broker["pod"].as_str().unwrap();
         for (listener, host, main, grpc) in [
             ("external", "mq.example.org".to_owned(), port, port - 1),
             ("vpn", format!("{pod}.vpn"), 10_911, 8_081),
@@ -1928,8 +1927,10 @@ async fn a_file_system_that_grows_only_at_a_mount_gets_one_restart() {
     fake.user_applies("demo", sized("2Gi"));
     reconcile_once(&fake, &context, "demo").await.unwrap();
     fake.tick();
-    let (pod, claim) = ("demo-broker-0-1", "data-demo-broker-0-1");
-    let (long_ago, now) = ("2026-01-01T00:00:00Z", json!(status::now()));
+    let pod = "demo-broker-0-1";
+    let claim = "data-demo-broker-0-1";
+    let long_ago = "2026-01-01T00:00:00Z";
+    let now = json!(status::now());
     let is_pending = async |created: &str, since: &Value| {
         fake.edit("pods", pod, |o| {
             o["metadata"]["creationTimestamp"] = json!(created)

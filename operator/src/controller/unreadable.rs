@@ -108,7 +108,8 @@ where
     if conditions == before {
         return Some(conditions);
     }
-    let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
+    let namespace = object.namespace().unwrap_or_default();
+    let name = object.name_any();
     tracing::warn!(namespace, name, kind = %K::kind(&()), error, "cannot read the resource");
     warn(context, object, NOT_READABLE, &message).await;
     let mut status = status.as_object().cloned().unwrap_or_default();

@@ -55,7 +55,8 @@ pub(super) async fn try_start(
             return Ok(Some(update));
         }
     }
-    let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
+    let namespace = cluster.namespace().unwrap_or_default();
+    let name = cluster.name_any();
     let mut fleet = context.fleet.lock().await;
     if !asked {
         let known = fleet
@@ -73,7 +74,8 @@ pub(super) async fn try_start(
             return Ok(Some(update));
         }
     }
-    let (previous, generation) = (cluster.status.as_ref(), cluster.metadata.generation);
+    let previous = cluster.status.as_ref();
+    let generation = cluster.metadata.generation;
     let begins = status::with_update_started(previous, generation, &update.to, &now());
     write(context, cluster, previous, &begins).await?;
     *fleet = None;

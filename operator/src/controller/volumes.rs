@@ -226,7 +226,8 @@ async fn expand_claim(
     step: &VolumeExpansion,
     is_mounted: bool,
 ) -> Result<VolumeExpansionState, Error> {
-    let (name, wanted) = (claim.name_any(), size_bytes(&step.to));
+    let name = claim.name_any();
+    let wanted = size_bytes(&step.to);
     let status = claim.status.as_ref();
     let capacity = status
         .and_then(|status| status.capacity.as_ref()?.get("storage").cloned())
@@ -295,7 +296,8 @@ async fn recreate_stateful_set(
     set: &StatefulSet,
     step: &VolumeExpansion,
 ) -> Result<(), Error> {
-    let (name, api) = (&step.stateful_set, api::<StatefulSet>(context, cluster));
+    let name = &step.stateful_set;
+    let api = api::<StatefulSet>(context, cluster);
     let without_pods = DeleteParams {
         preconditions: Some(Preconditions {
             uid: Some(step.uid.clone()),

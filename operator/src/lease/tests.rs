@@ -63,7 +63,8 @@ fn elector(fake: &FakeKube, identity: &str) -> LeaderElector {
 #[tokio::test]
 async fn one_leads_the_other_follows_when_it_is_given_back() {
     let fake = FakeKube::default();
-    let (mut first, mut second) = (elector(&fake, "first"), elector(&fake, "second"));
+    let mut first = elector(&fake, "first");
+    let mut second = elector(&fake, "second");
     assert!(first.try_once().await);
     assert!(!second.try_once().await);
     assert!(first.try_once().await, "renewed");

@@ -157,7 +157,8 @@ impl BackupSourceStore {
         to: &BackupRepository,
         now_ms: i64,
     ) -> Result<Option<BackupCreateOutcome>, BackupError> {
-        let (root, commit_log) = (self.root.clone(), self.commit_log_dir.clone());
+        let root = self.root.clone();
+        let commit_log = self.commit_log_dir.clone();
         // The log is read after the offsets, so that it contains what they point to.
         let (log, files, extent) = blocking(move || {
             let log = ReadOnlyCommitLog::open(&root, commit_log.as_deref())?;
@@ -180,7 +181,9 @@ impl BackupSourceStore {
         let compared = if is_before(to, &log, &extent, last).await? {
             BackupLogContinuity::Before
         } else {
-            let (log, extent, last) = (log.clone(), extent.clone(), last.clone());
+            let log = log.clone();
+            let extent = extent.clone();
+            let last = last.clone();
             blocking(move || check_continuity(&log, &extent, &last)).await?
         };
         let (keep, missed_range) = match compared {
@@ -241,7 +244,8 @@ impl BackupSourceStore {
         let saved = &last.log[..keep];
         let deleted = saved.partition_point(|part| part.range().end <= extent.range.start);
         let saved = &saved[deleted..];
-        let (size, range) = (extent.segment_size, &extent.range);
+        let size = extent.segment_size;
+        let range = &extent.range;
         let (keep, new) = new_parts(saved, range.start, range.end, size, MAX_PART);
         next.log = saved[..keep].to_vec();
         for part in &mut next.log {
@@ -249,7 +253,8 @@ impl BackupSourceStore {
             if !missing.contains(&name) {
                 continue;
             }
-            let (log, range) = (log.clone(), part.range());
+            let log = log.clone();
+            let range = part.range();
             let Some(bytes) = blocking(move || log.read(size, range)).await? else {
                 return Ok(None);
             };
@@ -337,7 +342,8 @@ async fn is_before(
     extent: &DurableCommitLogRange,
     last: &BackupManifest,
 ) -> Result<bool, BackupError> {
-    let (size, end) = (last.segment_size, extent.range.end);
+    let size = last.segment_size;
+    let end = extent.range.end;
     if end >= last.end_phy_offset || extent.range.is_empty() {
         return Ok(end < last.end_phy_offset);
     }
@@ -378,10 +384,8 @@ async fn has_same_start(
     };
     let length = RECORD_HEADER_BYTES.min(part.object.length);
     let saved = to.get_range(&part.name(), 0..length).await?;
-    let (log, head) = (
-        log.clone(),
-        part.start_phy_offset..part.start_phy_offset + length,
-    );
+    let log = log.clone();
+    let head = part.start_phy_offset..part.start_phy_offset + length;
     let bytes = blocking(move || log.read(size, head)).await?;
     Ok(bytes.is_some_and(|bytes| saved == bytes))
 }
@@ -515,7 +519,8 @@ async fn upload(
     range: Range<u64>,
     time: i64,
 ) -> Result<Option<BackupCommitLogPart>, BackupError> {
-    let (log, start_phy_offset) = (log.clone(), range.start);
+    let log = log.clone();
+    let start_phy_offset = range.start;
     let read = blocking(move || {
         let bytes = log.read(segment_size, range)?;
         Ok::<_, BackupError>(bytes.map(|bytes| (BackupObjectDescriptor::of(time, &bytes), bytes)))

@@ -11,7 +11,8 @@ pub fn manifest(bytes: &[u8]) {
     let Ok(manifest) = BackupManifest::decode(&name, bytes) else {
         return;
     };
-    let (start, size) = (manifest.start(), manifest.segment_size);
+    let start = manifest.start();
+    let size = manifest.segment_size;
     let total: u64 = manifest.objects().map(|(_, object)| object.length).sum();
     let tail = plan::tail(start, manifest.end_phy_offset, size);
     let saved_end = manifest.log.last().map_or(start, |part| part.range().end);

@@ -205,7 +205,9 @@ mod tests {
         const SEGMENT: u64 = 1_000;
         const PART: u64 = 400;
         for step in [1, 7, 130, 999, 2_500] {
-            let (mut parts, mut uploaded, mut end) = (Vec::<BackupCommitLogPart>::new(), 0, 0);
+            let mut parts = Vec::<BackupCommitLogPart>::new();
+            let mut uploaded = 0;
+            let mut end = 0;
             for round in 1.. {
                 end += step;
                 let (keep, ranges) = new_parts(&parts, 0, end, SEGMENT, PART);

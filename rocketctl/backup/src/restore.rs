@@ -200,7 +200,8 @@ pub async fn most_complete(
     members: impl IntoIterator<Item = BackupRepository>,
     point: &RestorePoint,
 ) -> Result<Option<BackupRepository>, BackupError> {
-    let (mut found, mut candidates) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut candidates = Vec::new();
     let mut unfit = None;
     for member in members {
         match find(&member, point).await {
@@ -323,7 +324,9 @@ pub async fn restore(
         .await?;
     let mut end_phy_offset = log.end_phy_offset;
     if !log.log.is_empty() {
-        let (size, saved, known) = (log.segment_size, log.end_phy_offset, state.end_phy_offset);
+        let size = log.segment_size;
+        let saved = log.end_phy_offset;
+        let known = state.end_phy_offset;
         let is_of_group = log.dledger;
         let cut = tokio::task::spawn_blocking(move || {
             if is_of_group {
@@ -410,7 +413,8 @@ async fn download(
     let bytes = from.read(&part.name(), &part.object).await?;
     let base = part.start_phy_offset - part.start_phy_offset % log.segment_size;
     let path = directory.join(format!("{base:020}"));
-    let (size, at) = (log.segment_size, part.start_phy_offset - base);
+    let size = log.segment_size;
+    let at = part.start_phy_offset - base;
     let write = tokio::task::spawn_blocking(move || {
         let mut options = OpenOptions::new();
         let file = options

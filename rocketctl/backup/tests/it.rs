@@ -349,7 +349,8 @@ async fn a_backup_with_a_name_outlives_the_others() {
 
 #[tokio::test]
 async fn the_most_complete_backup_of_a_group_is_chosen() {
-    let (mut behind, mut ahead) = (BackupFixture::new(), BackupFixture::new());
+    let mut behind = BackupFixture::new();
+    let mut ahead = BackupFixture::new();
     let point = RestorePoint::Newest;
     let all = [behind.objects.clone(), ahead.objects.clone()];
     let none = most_complete(all.clone(), &point).await;
@@ -519,7 +520,8 @@ async fn a_wrong_directory_is_refused() {
 
 #[tokio::test]
 async fn a_truncated_slave_is_still_saved_and_does_not_hide_its_masters_longer_backup() {
-    let (mut master, mut slave) = (BackupFixture::new(), BackupFixture::new());
+    let mut master = BackupFixture::new();
+    let mut slave = BackupFixture::new();
     master.send(9);
     master.back_up(100_000).await;
     slave.send(2);

@@ -282,15 +282,18 @@ pub(crate) fn acknowledge(
             })
     };
     let number = |name| popped.field(name).unwrap_or(0);
-    let (time, revive) = (number("popTime"), number("reviveQid"));
-    let (mut rest, mut messages) = (popped.body, 0);
+    let time = number("popTime");
+    let revive = number("reviveQid");
+    let mut rest = popped.body;
+    let mut messages = 0;
     // The queue is at byte 12 of a record, and the offset in it at byte 20.
     while let Some(((size, queue), offset)) = rest
         .first_chunk::<4>()
         .zip(rest.get(12..).and_then(|part| part.first_chunk::<4>()))
         .zip(rest.get(20..).and_then(|part| part.first_chunk::<8>()))
     {
-        let (queue, offset) = (u32::from_be_bytes(*queue), u64::from_be_bytes(*offset));
+        let queue = u32::from_be_bytes(*queue);
+        let offset = u64::from_be_bytes(*offset);
         let start = start_of(queue).unwrap_or("0");
         let header = format!(
             r#"{{"code":200051,"extFields":{{"consumerGroup":"{group}","extraInfo":"{start} {time} {INVISIBLE_MS} {revive} 0 bench {queue} {offset}","offset":"{offset}","queueId":"{queue}","topic":"{topic}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":475}}"#,

@@ -623,7 +623,8 @@ impl LoadGenerator<'_> {
     fn serve(&mut self, n: usize, tally: &mut LoadGeneratorStats, go_on: bool) -> Result<()> {
         let link = &mut self.connections[n];
         link.io.read()?;
-        let (now, mut at) = (Instant::now(), 0);
+        let now = Instant::now();
+        let mut at = 0;
         while let Some((response, used)) =
             BenchResponseView::take(&link.io.input[at..link.io.input_len])?
         {
@@ -667,7 +668,8 @@ impl LoadGenerator<'_> {
                     u64::from(response.code == 0)
                 }
                 BenchWorkloadKind::Pull { .. } => {
-                    let (from, next) = (link.pull_offset, response.field("nextBeginOffset"));
+                    let from = link.pull_offset;
+                    let next = response.field("nextBeginOffset");
                     // At the end of the queue, pulls start again at its beginning.
                     link.pull_offset = match (response.code, next, response.field("maxOffset")) {
                         (0 | NO_MATCH, Some(next), Some(max)) if next < max => next as u64,

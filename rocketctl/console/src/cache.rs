@@ -202,7 +202,9 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
                 let (done, running) = watch::channel(());
                 entry.requested_at = Some(now);
                 entry.in_flight = Some(running);
-                let (memo, servers, key) = (self.0.clone(), cache.client.clone(), key.clone());
+                let memo = self.0.clone();
+                let servers = cache.client.clone();
+                let key = key.clone();
                 let request = ask(servers.admin.clone());
                 tokio::spawn(async move {
                     let response = servers.request(&key.0, request).await;
@@ -660,13 +662,15 @@ impl AdminResponseCacheReader {
         let ask = |admin: AdminClient| async move {
             let (users, acls) =
                 futures::join!(admin.users(&broker, ""), admin.acls(&broker, "", ""));
-            let (users, acls) = (unless_forbidden(users)?, unless_forbidden(acls)?);
+            let users = unless_forbidden(users)?;
+            let acls = unless_forbidden(acls)?;
             Ok(user_settings(
                 users.unwrap_or_default(),
                 acls.unwrap_or_default(),
             ))
         };
-        let (known, fresh) = (&self.cluster.users, cluster_wide_ttl(brokers, 8));
+        let known = &self.cluster.users;
+        let fresh = cluster_wide_ttl(brokers, 8);
         known.get(self, address, "", fresh, ask).await
     }
 
@@ -689,7 +693,8 @@ impl AdminResponseCacheReader {
                 quotas_in(topics.map(|(name, topic)| (name, topic.attributes))),
             ))
         };
-        let (known, fresh) = (&self.cluster.topic_quotas, cluster_wide_ttl(brokers, 8));
+        let known = &self.cluster.topic_quotas;
+        let fresh = cluster_wide_ttl(brokers, 8);
         known.get(self, address, "", fresh, ask).await
     }
 
@@ -712,7 +717,8 @@ impl AdminResponseCacheReader {
                 quotas_in(groups.map(|(name, group)| (name, group.attributes))),
             ))
         };
-        let (known, fresh) = (&self.cluster.group_quotas, cluster_wide_ttl(brokers, 8));
+        let known = &self.cluster.group_quotas;
+        let fresh = cluster_wide_ttl(brokers, 8);
         known.get(self, address, "", fresh, ask).await
     }
 
@@ -750,7 +756,8 @@ impl AdminResponseCacheReader {
         if reports.iter().all(|(_, s)| s.offset_table.is_empty()) {
             return read(&ConsumerGroupHistory::default());
         }
-        let (mut histories, now) = (self.cluster.offset_histories.lock(), Instant::now());
+        let mut histories = self.cluster.offset_histories.lock();
+        let now = Instant::now();
         if histories.swept_at.is_none_or(|at| now - at >= LONG_TTL) {
             histories.swept_at = Some(now);
             histories
@@ -860,7 +867,8 @@ impl AdminResponseCacheReader {
         address: &str,
         topic: &str,
     ) -> CachedAdminResponse<Option<TopicConfig>> {
-        let (broker, name) = (address.to_owned(), topic.to_owned());
+        let broker = address.to_owned();
+        let name = topic.to_owned();
         let ask = |admin: AdminClient| async move { admin.topic_config(&broker, &name).await };
         self.cluster
             .topic_configs
@@ -874,7 +882,8 @@ impl AdminResponseCacheReader {
         topic: &str,
         fresh: Duration,
     ) -> CachedAdminResponse<TopicStatsTable> {
-        let (broker, name) = (address.to_owned(), topic.to_owned());
+        let broker = address.to_owned();
+        let name = topic.to_owned();
         let ask = |admin: AdminClient| async move { admin.topic_stats(&broker, &name).await };
         self.cluster
             .topic_stats
@@ -887,7 +896,8 @@ impl AdminResponseCacheReader {
         address: &str,
         topic: &str,
     ) -> CachedAdminResponse<GetParentTopicInfoResponseBody> {
-        let (broker, name) = (address.to_owned(), topic.to_owned());
+        let broker = address.to_owned();
+        let name = topic.to_owned();
         let ask = |admin: AdminClient| async move { admin.parent_topic_info(&broker, &name).await };
         let known = &self.cluster.lite_parent_topics;
         known.get(self, address, topic, DETAIL_TTL, ask).await
@@ -912,7 +922,8 @@ impl AdminResponseCacheReader {
     pub(crate) async fn groups_of(&self, topic: &str) -> (BTreeSet<String>, bool) {
         let masters = self.masters().await.unwrap_or_default();
         let asked = masters.iter().map(|(_, address)| {
-            let (broker, name) = (address.clone(), topic.to_owned());
+            let broker = address.clone();
+            let name = topic.to_owned();
             let ask = |admin: AdminClient| async move {
                 Ok(admin.topic_consume_by_who(&broker, &name).await?.group_list)
             };
@@ -967,7 +978,8 @@ impl AdminResponseCacheReader {
         address: &str,
         group: &str,
     ) -> CachedAdminResponse<Option<SubscriptionGroupConfig>> {
-        let (broker, name) = (address.to_owned(), group.to_owned());
+        let broker = address.to_owned();
+        let name = group.to_owned();
         let ask =
             |admin: AdminClient| async move { admin.subscription_group(&broker, &name).await };
         self.cluster
@@ -982,7 +994,8 @@ impl AdminResponseCacheReader {
         group: &str,
         fresh: Duration,
     ) -> CachedAdminResponse<BrokerConsumeProgress> {
-        let (broker, name) = (address.to_owned(), group.to_owned());
+        let broker = address.to_owned();
+        let name = group.to_owned();
         let ask = |admin: AdminClient| async move { admin.consume_progress(&broker, &name).await };
         self.cluster
             .consume_progress
@@ -997,7 +1010,8 @@ impl AdminResponseCacheReader {
         group: &str,
         fresh: Duration,
     ) -> CachedAdminResponse<Option<ConsumerConnection>> {
-        let (broker, name) = (address.to_owned(), group.to_owned());
+        let broker = address.to_owned();
+        let name = group.to_owned();
         let ask =
             |admin: AdminClient| async move { admin.consumer_connection(&broker, &name).await };
         self.cluster
@@ -1013,7 +1027,9 @@ impl AdminResponseCacheReader {
         group: &str,
         client: &str,
     ) -> CachedAdminResponse<ConsumerRunningInfo> {
-        let (broker, name, id) = (address.to_owned(), group.to_owned(), client.to_owned());
+        let broker = address.to_owned();
+        let name = group.to_owned();
+        let id = client.to_owned();
         let ask = |admin: AdminClient| async move {
             let told = admin.consumer_running_info(&broker, &name, &id, false);
             // If the client is slow, this says nothing about its broker.
@@ -1086,7 +1102,8 @@ impl AdminResponseCacheReader {
         address: &str,
         queue: &MessageQueue,
     ) -> CachedAdminResponse<Vec<String>> {
-        let (broker, sampled) = (address.to_owned(), queue.clone());
+        let broker = address.to_owned();
+        let sampled = queue.clone();
         let ask = |admin: AdminClient| async move { admin.newest_tags(&broker, &sampled).await };
         let subject = format!("{}\n{}", queue.topic, queue.queue_id);
         self.cluster

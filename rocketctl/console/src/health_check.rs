@@ -102,7 +102,8 @@ pub(crate) async fn observe_servers(cache: &AdminResponseCacheReader) -> Cluster
             .broker_addrs
             .iter()
             .map(|(id, address)| observe_broker(cache, *id, address, broker_count));
-        let (name, brokers) = (name.clone(), join_all(brokers));
+        let name = name.clone();
+        let brokers = join_all(brokers);
         observations.push(async move {
             let brokers = brokers.await;
             BrokerGroupObservation { name, brokers }

@@ -170,7 +170,8 @@ async fn change_config(
         .iter()
         .map(|c| parse_key_value(c))
         .collect::<Result<BTreeMap<_, _>>>()?;
-    let (mut worst, mut effects) = (MessageLossToConfirm::Deleted, Vec::new());
+    let mut worst = MessageLossToConfirm::Deleted;
+    let mut effects = Vec::new();
     for address in addresses {
         let present = admin.broker_config(address).await?.values;
         let broker = name_at(admin, address).await;

@@ -161,7 +161,8 @@ fn print_description(group: &ConsumerGroupDescription) {
         print_lite_lag(lite);
     }
     for member in group.members.iter().flatten() {
-        let (id, address) = (sanitize(&member.client_id), &member.address);
+        let id = sanitize(&member.client_id);
+        let address = &member.address;
         say!(
             "Member: {id} at {address} ({} {})",
             member.language,
@@ -198,7 +199,8 @@ fn print_description(group: &ConsumerGroupDescription) {
 }
 
 fn print_lite_lag(lite: &LiteTopicLagSummary) {
-    let (parent, lag) = (sanitize(&lite.parent_topic), lite.total_lag_count);
+    let parent = sanitize(&lite.parent_topic);
+    let lag = lite.total_lag_count;
     if lag == 0 {
         say!("Lag in the lite topics of {parent}: 0");
         return;
@@ -242,7 +244,8 @@ pub(super) fn note_covered_brokers(route: &TopicRouteData) {
 }
 
 async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
-    let (group, topic) = (&args.group, &args.topic);
+    let group = &args.group;
+    let topic = &args.topic;
     let route = admin.require_route(topic).await?;
     if args.execute {
         require_masters(&route.broker_datas)?;

@@ -93,7 +93,9 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
     )
     .await;
     let mut dledger = Vec::new();
-    let (mut is_fixed, mut has_controller, mut failure) = (false, false, None);
+    let mut is_fixed = false;
+    let mut has_controller = false;
+    let mut failure = None;
     for (address, mode) in addresses.iter().zip(modes) {
         match mode {
             Ok(QueriedBrokerElectionStatus::Controller(_)) => has_controller = true,
@@ -210,7 +212,8 @@ fn member_id(status: &BrokerGroupFailoverStatus, wanted: &str) -> Result<Replica
     let by_id = wanted.parse().ok().filter(|id| *id > 0);
     named.map(|(id, _)| id).or(by_id).with_context(|| {
         let known = members.map(|(id, at)| format!("{} ({})", at.member_name(id), at.for_clients));
-        let (group, known) = (&status.broker_name, and_list(known));
+        let group = &status.broker_name;
+        let known = and_list(known);
         format!("{group} has no running member {wanted}; it has {known}")
     })
 }
@@ -276,7 +279,8 @@ pub(crate) async fn transfer_leadership(
     let deadline = Instant::now() + TRANSFER_TIMEOUT;
     loop {
         let status = admin.dledger_status(leader).await?;
-        let (new, group) = (status.leader_id, status.group);
+        let new = status.leader_id;
+        let group = status.group;
         if to.map_or(!new.is_empty() && new != old, |to| to == new) {
             say!(
                 "{} is the leader of {group} in term {}",
@@ -374,7 +378,8 @@ pub(crate) async fn show(admin: &AdminClient, output: OutputFormat) -> Result<()
     }
     let impatient = admin.clone().with_timeout(PROBE_TIMEOUT);
     let mut table = TextTable::new(["GROUP", "TERM", "LEADER", "FOLLOWERS"]);
-    let (mut statuses, mut failures) = (Vec::new(), Vec::new());
+    let mut statuses = Vec::new();
+    let mut failures = Vec::new();
     for (group, data) in admin.cluster_info().await?.broker_addr_table {
         let mut members = Vec::new();
         for address in data.broker_addrs.values() {
@@ -415,7 +420,8 @@ fn groups_text(groups: &[BrokerGroupFailoverStatus]) -> String {
     let mut table = TextTable::new(["GROUP", "EPOCH", "MASTER", "IN SYNC", "LAST ELECTION"]);
     let mut problems = String::new();
     for status in groups {
-        let (name, state) = (&status.broker_name, status.state.as_ref());
+        let name = &status.broker_name;
+        let state = status.state.as_ref();
         let of =
             |text: fn(&ControllerBrokerGroupState) -> String| state.map(text).unwrap_or_default();
         let master = match &status.problem {

@@ -51,7 +51,8 @@ fn label(severity: Option<Severity>) -> String {
 }
 
 fn print(health: &ClusterHealth) {
-    let (name_servers, brokers) = (health.name_servers, health.brokers);
+    let name_servers = health.name_servers;
+    let brokers = health.brokers;
     say!("Status:        {}", label(health.severity));
     say!(
         "Name servers:  {} of {} online",

@@ -128,7 +128,8 @@ pub(crate) async fn run(global: &GlobalArgs, command: QuotaCommand) -> Result<()
                 Quota::default()
             };
             change(global, &owner, remove).await?;
-            let (noun, name) = (owner.scope.noun(), &owner.name);
+            let noun = owner.scope.noun();
+            let name = &owner.name;
             ensure!(had_quota.get(), "the {noun} {name} has no quota");
             Ok(())
         }
@@ -143,7 +144,8 @@ async fn change(
     change: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     let (admin, masters) = masters(global, &owner.target).await?;
-    let (noun, name) = (owner.scope.noun(), &owner.name);
+    let noun = owner.scope.noun();
+    let name = &owner.name;
     let mut is_known = false;
     for master in &masters {
         let changed = match owner.scope {
@@ -276,7 +278,8 @@ async fn list(global: &GlobalArgs, args: QuotaListArgs) -> Result<()> {
     args.output.show(&rows, || {
         let mut table = TextTable::new(["SCOPE", "NAME", "LIMITS", "BROKER"]);
         for (scope, name, quota, broker) in &all {
-            let (scope, broker) = ((*scope).to_owned(), broker.clone());
+            let scope = (*scope).to_owned();
+            let broker = broker.clone();
             table.row([scope, name.clone(), describe(*quota), broker]);
         }
         table.print();

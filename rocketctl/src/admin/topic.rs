@@ -208,7 +208,8 @@ async fn list(admin: &AdminClient, topics: Vec<String>, output: OutputFormat) ->
     output.show(&rows, || {
         let mut table = TextTable::new(["TOPIC", "QUEUES", "PERM", "BROKERS"]);
         for row in &rows {
-            let (queues, brokers) = (row.queues.to_string(), row.brokers_text());
+            let queues = row.queues.to_string();
+            let brokers = row.brokers_text();
             table.row([row.name.clone(), queues, row.perm.clone(), brokers]);
         }
         table.print();
@@ -387,7 +388,8 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
 }
 
 async fn delete(admin: &AdminClient, args: &TopicDeleteArgs) -> Result<()> {
-    let (topic, cluster) = (&args.topic, args.cluster.as_deref());
+    let topic = &args.topic;
+    let cluster = args.cluster.as_deref();
     let masters = Vec::from_iter(admin.masters(cluster).await?.into_values());
     admin.require_topic_masters(topic, cluster).await?;
     // Brokers accept the deletion of a topic that they do not have.

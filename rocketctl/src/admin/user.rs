@@ -184,7 +184,8 @@ fn permissions(args: &UserCreateArgs) -> Result<Vec<PolicyEntryInfo>> {
         let (topic, group) = both
             .split_once(':')
             .with_context(|| format!("--consume {both}: expected topic:group"))?;
-        let (topic, group) = (resource("--consume", topic)?, resource("--consume", group)?);
+        let topic = resource("--consume", topic)?;
+        let group = resource("--consume", group)?;
         let topic = format!("Topic:{topic}");
         // There is one entry for each resource.
         match entries.iter_mut().find(|entry| entry.resource == topic) {

@@ -447,7 +447,8 @@ impl BackupAgent {
     /// Makes a backup and gives it the names that were asked for before.
     async fn back_up(&mut self) -> Result<(), BackupError> {
         self.shared.status.lock().last_attempt_at = Some(Instant::now());
-        let (to, began) = (&self.repository.current()?, now_ms());
+        let to = &self.repository.current()?;
+        let began = now_ms();
         let asked = self.shared.pending_requests();
         let created = self.source.back_up(to, began).await?;
         let failed_before = {

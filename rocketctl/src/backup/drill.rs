@@ -474,7 +474,8 @@ mod tests {
 
     #[test]
     fn a_drill_that_failed_or_was_interrupted_is_repeated_sooner() {
-        let (day, mut record) = (24 * RETRY_AFTER, RestoreDrillHistory::default());
+        let day = 24 * RETRY_AFTER;
+        let mut record = RestoreDrillHistory::default();
         assert_eq!(record.due_in(day, 5), Duration::ZERO);
         record.begin(0);
         record.end(None, 1_000);

@@ -141,7 +141,8 @@ pub(super) async fn restore(args: &RestorePodFromBackupArgs) -> Result<()> {
         return Ok(());
     }
     let point = point(args.at, args.name.as_ref());
-    let (mut chosen, asked) = (None, Instant::now());
+    let mut chosen = None;
+    let asked = Instant::now();
     let from = loop {
         // The members come first, so that a group with data does not depend on the object store.
         let others = match &args.when_empty {

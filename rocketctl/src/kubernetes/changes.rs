@@ -47,7 +47,8 @@ pub(super) fn show(
     let of_cluster = format!("{LABEL_CLUSTER}={name}");
     let sets: Vec<StatefulSet> = from_value(items(&["statefulsets", "-l", &of_cluster])?)?;
     let topics: Vec<RocketTopic> = from_value(items(&["rockettopics"])?)?;
-    let (old, new): (RocketCluster, RocketCluster) = (from_value(old)?, from_value(new)?);
+    let old: RocketCluster = from_value(old)?;
+    let new: RocketCluster = from_value(new)?;
     let changes = compare(&old, new, &sets, &topics)?;
     if changes.is_empty() {
         say!("nothing would change");
@@ -91,7 +92,8 @@ pub(super) fn operator_defaults(cluster: &RocketCluster, sets: &[StatefulSet]) -
 /// The number of broker groups that have each ordered or compacted topic of a cluster.
 fn ordered_topics(cluster: &str, topics: &[RocketTopic]) -> BTreeMap<String, i32> {
     let placement = |topic: &RocketTopic| {
-        let (spec, status) = (&topic.spec, topic.status.as_ref()?);
+        let spec = &topic.spec;
+        let status = topic.status.as_ref()?;
         let is_ordered = matches!(
             spec.message_type,
             Some(MessageType::Fifo | MessageType::Lite)
@@ -115,10 +117,8 @@ fn compare(
         spec: changed.spec,
         ..running.clone()
     };
-    let (old, new) = (
-        validate(running, &defaults)?,
-        validate(&changed, &defaults)?,
-    );
+    let old = validate(running, &defaults)?;
+    let new = validate(&changed, &defaults)?;
     let effects = forecast(&old, &new, sets, &ordered_topics(&old.name, topics));
     let mut lines = Vec::new();
     let mut add = |what: &str, names: &[String]| {
@@ -223,10 +223,8 @@ mod tests {
             "spec": {"clusterRef": {"name": "demo"}, "messageType": "FIFO"},
             "status": {"name": "orders", "readyBrokerGroups": 2},
         });
-        let (old, topics) = (
-            cluster("{mode: multi-master}"),
-            [from_value(topic).unwrap()],
-        );
+        let old = cluster("{mode: multi-master}");
+        let topics = [from_value(topic).unwrap()];
         for (broker, last) in [
             ("{groups: 3}", "create: demo-broker-2-0"),
             ("{groups: 1}", "lets the keys move of: orders"),

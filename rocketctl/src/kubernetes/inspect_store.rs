@@ -45,10 +45,8 @@ pub(super) fn run(kubectl: &Kubectl, cluster: &RocketCluster, wanted: &str) -> R
     let pod = format!("{broker}-inspect");
     let delete = || kubectl.run(&["delete", "pod", &pod, "--ignore-not-found"]);
     delete()?;
-    let (image, overrides) = (
-        format!("--image={image}"),
-        format!("--overrides={}", json!({"apiVersion": "v1", "spec": spec})),
-    );
+    let image = format!("--image={image}");
+    let overrides = format!("--overrides={}", json!({"apiVersion": "v1", "spec": spec}));
     kubectl.run(&["run", &pod, "--restart=Never", &image, &overrides])?;
     let has_succeeded = wait_for_end(kubectl, &pod)?;
     let output = kubectl.run(&["logs", &pod])?;

@@ -27,7 +27,8 @@ pub(super) struct ForwardedPort {
 
 impl ForwardedPort {
     pub(super) fn open(kubectl: &Kubectl, pod: &str, port: i32) -> Result<Self> {
-        let (target, ports) = (format!("pod/{pod}"), format!(":{port}"));
+        let target = format!("pod/{pod}");
+        let ports = format!(":{port}");
         let mut command =
             kubectl.command(&["port-forward", "--address=127.0.0.1", &target, &ports]);
         let child = command
@@ -73,7 +74,8 @@ pub(super) fn run(kubectl: &Kubectl, name: &str, pod: &str, accept_loss: bool) -
         match QueriedBrokerElectionStatus::of(&admin, &broker.address).await? {
             QueriedBrokerElectionStatus::Fixed => Err(failover::fixed_roles_error(&pod)),
             QueriedBrokerElectionStatus::Controller(status) => {
-                let (group, id) = (&status.report.broker_name, status.report.id);
+                let group = &status.report.broker_name;
+                let id = status.report.id;
                 let name_server = forward_name_server(kubectl, name)?;
                 let admin = AdminClient::new(client, &name_server.address);
                 failover::elect(&admin, group, Some(id), accept_loss)

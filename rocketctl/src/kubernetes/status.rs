@@ -140,7 +140,8 @@ fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
 
 /// A line about a group with failover.
 fn election(group: &BrokerGroupStatus) -> Option<String> {
-    let (epoch, last) = (group.epoch?, group.last_election.as_ref()?);
+    let epoch = group.epoch?;
+    let last = group.last_election.as_ref()?;
     Some(format!(
         "  {}: epoch {epoch} since {} ({}), in sync: {}\n",
         group.name,
@@ -252,7 +253,8 @@ mod tests {
 
     #[test]
     fn brokers_without_a_row_are_counted() {
-        let (mut cluster, now) = (rolling(), jiff::Timestamp::UNIX_EPOCH);
+        let mut cluster = rolling();
+        let now = jiff::Timestamp::UNIX_EPOCH;
         let status = cluster.status.as_mut().unwrap();
         (status.desired_brokers, status.up_to_date_brokers) = (Some(300), Some(100));
         assert!(text(&cluster, now).contains("and 298 brokers that the status does not list"));

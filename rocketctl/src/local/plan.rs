@@ -143,13 +143,11 @@ pub(crate) fn plan(
 ) -> Result<LocalClusterPlan> {
     let mut placed = Vec::new();
     for stateful_set in &objects.stateful_sets {
-        let (name, spec) = (
-            name_of(&stateful_set.metadata.name)?,
-            stateful_set
-                .spec
-                .as_ref()
-                .context("a StatefulSet has no spec")?,
-        );
+        let name = name_of(&stateful_set.metadata.name)?;
+        let spec = stateful_set
+            .spec
+            .as_ref()
+            .context("a StatefulSet has no spec")?;
         let labels = spec
             .template
             .metadata
@@ -349,7 +347,8 @@ fn make_pod(
     directory: &Path,
     name_servers: &[SocketAddr],
 ) -> Result<LocalPodSpec> {
-    let (spec, container) = (pod_spec(pod)?, container(pod)?);
+    let spec = pod_spec(pod)?;
+    let container = container(pod)?;
     let own = directory.join(&pod.name);
     let mut env = environment(pod, container.env.as_deref().unwrap_or_default(), secrets);
     let mounts = mounts(pod, spec, container, secrets, directory)?;
@@ -931,7 +930,8 @@ mod tests {
                 let first = |pod: &&LocalPodSpec| pod.name == "demo-broker-0-0";
                 plan.pods.iter().find(first).unwrap().clone()
             };
-            let (three, five) = (members(3), members(5));
+            let three = members(3);
+            let five = members(5);
             assert_ne!(three, five);
             assert!(three.needs_no_restart(&five));
             assert_eq!(

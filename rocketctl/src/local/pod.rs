@@ -231,7 +231,9 @@ async fn monitor(
 ) -> Option<io::Result<ExitStatus>> {
     let started = Instant::now();
     let probing = async {
-        let (mut live, mut ready, mut failures) = (false, false, 0);
+        let mut live = false;
+        let mut ready = false;
+        let mut failures = 0;
         loop {
             if !live {
                 live = probe(pod.health_probe_address, "/livez").await.is_ok();

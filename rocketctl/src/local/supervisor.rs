@@ -73,7 +73,8 @@ pub(super) fn check(
     manifest: &ClusterManifest,
     addresses: &LocalPodAddressAllocator,
 ) -> Result<()> {
-    let (path, cluster) = (&directory.path, &manifest.cluster);
+    let path = &directory.path;
+    let cluster = &manifest.cluster;
     let now = jiff::Timestamp::now().as_second();
     let users = manifest.topics_groups_and_users.users();
     let secrets = secrets::prepare(path, cluster, &manifest.secrets, &users, now, false)?;

@@ -24,7 +24,8 @@ pub(crate) struct ManifestFiles {
 
 impl ManifestFiles {
     pub(crate) fn read(paths: &[PathBuf]) -> Result<Self> {
-        let (mut texts, mut all) = (Vec::new(), Vec::new());
+        let mut texts = Vec::new();
+        let mut all = Vec::new();
         for path in paths {
             let text = read(path)?;
             all.extend(objects(&text).with_context(|| path.display().to_string())?);

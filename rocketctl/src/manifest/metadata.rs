@@ -93,14 +93,16 @@ fn declarations<K: MetadataCustomResource + DeserializeOwned>(
     objects: &[Value],
     problems: &mut Vec<String>,
 ) -> Result<Vec<DesiredMetadata>, ManifestProblems> {
-    let (kind, own) = (K::KIND.resource(), &cluster.metadata);
+    let kind = K::KIND.resource();
+    let own = &cluster.metadata;
     let own_name = own.name.as_deref().unwrap_or_default();
     let own_namespace = own.namespace.as_deref().unwrap_or_default();
     let mut found = Vec::new();
     for object in objects.iter().filter(|object| object["kind"] == kind) {
         let read: K = serde_json::from_value(object.clone())
             .map_err(|e| ManifestProblems::one(format!("{kind}: {e}")))?;
-        let (declared, name) = (read.declaration(), &read.cluster().name);
+        let declared = read.declaration();
+        let name = &read.cluster().name;
         let namespace = read
             .cluster()
             .namespace

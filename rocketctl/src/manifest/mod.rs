@@ -190,7 +190,8 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     }
 
     validate_against_crd(&value, old)?;
-    let (mut declared, mut secrets) = (Vec::new(), KubeSecretsByName::new());
+    let mut declared = Vec::new();
+    let mut secrets = KubeSecretsByName::new();
     for mut object in others {
         let kind = object["kind"].as_str().unwrap_or_default().to_owned();
         let home = &value["metadata"]["namespace"];
@@ -686,7 +687,8 @@ mod tests {
         let mut accepted = 0;
         for number in numbers {
             for unit in ["", "s", "m", "h", "d", "w", "ms", "M", "S", "d\n"] {
-                let (text, mut problems) = (format!("{number}{unit}"), Vec::new());
+                let text = format!("{number}{unit}");
+                let mut problems = Vec::new();
                 check_shape(schema, &text.as_str().into(), "", &mut problems);
                 let parsed = text.parse::<api::DurationSpec>();
                 assert_eq!(problems.is_empty(), parsed.is_ok(), "{text:?}");

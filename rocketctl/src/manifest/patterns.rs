@@ -91,7 +91,8 @@ mod tests {
     #[test]
     fn every_pattern_of_the_schemas_has_a_meaning() {
         let schemas: Value = include_str!("schemas.json").parse().unwrap();
-        let (mut open, mut patterns) = (vec![&schemas], BTreeSet::new());
+        let mut open = vec![&schemas];
+        let mut patterns = BTreeSet::new();
         while let Some(value) = open.pop() {
             patterns.extend(value["pattern"].as_str());
             open.extend(value.as_object().into_iter().flat_map(|map| map.values()));

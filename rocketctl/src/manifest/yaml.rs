@@ -134,7 +134,8 @@ where
     }
 
     fn map(&mut self, depth: usize) -> Result<Value, YamlError> {
-        let (mut fields, mut has_kind) = (Map::new(), false);
+        let mut fields = Map::new();
+        let mut has_kind = false;
         while let Some((event, span)) = self.inner()? {
             let line = span.start.line();
             let merges =

@@ -442,7 +442,8 @@ async fn rate(
     name: &str,
     key: &str,
 ) -> (f64, i64) {
-    let (mut tps, mut day) = (0.0, 0);
+    let mut tps = 0.0;
+    let mut day = 0;
     for address in masters {
         let found = match call.admin.broker_stats(address, name, key).await {
             Ok(found) => found,
@@ -460,7 +461,8 @@ async fn rate(
 
 async fn stats_all(call: MqadminCommandContext) -> Result<()> {
     let mut listing = MqadminTable::new(&RATES);
-    let (only, active) = (call.get("topic"), call.has("activeTopic"));
+    let only = call.get("topic");
+    let active = call.has("activeTopic");
     let topics = call.admin.topic_list().await?.topic_list;
     if let Some(name) = only
         && !topics.contains(name)

@@ -225,7 +225,8 @@ async fn round_trips(call: MqadminCommandContext) -> Result<()> {
         let mut members = members(&info, call.get("cluster"))?;
         members.dedup_by(|a, b| a.1 == b.1);
         for (cluster, name, ..) in members {
-            let (mut failed, mut spent) = (0, 0.0);
+            let mut failed = 0;
+            let mut spent = 0.0;
             for number in 0..amount {
                 let began = Instant::now();
                 // Every broker has a topic with the same name as the broker.

@@ -453,7 +453,8 @@ async fn progress(call: MqadminCommandContext) -> Result<()> {
     } else {
         &QUEUES
     });
-    let (mut diffs, mut inflights) = (0, 0);
+    let mut diffs = 0;
+    let mut inflights = 0;
     for (queue, offsets) in stats.offset_table.iter() {
         let diff =
             offsets.broker_offset - offsets.consumer_offset - offsets.filtered_count.unwrap_or(0);
@@ -466,8 +467,10 @@ async fn progress(call: MqadminCommandContext) -> Result<()> {
             at => java::seconds(at),
         };
         let topic = json!(queue.topic);
-        let (name, id) = (json!(queue.broker_name), json!(queue.queue_id));
-        let (broker, consumer) = (json!(offsets.broker_offset), json!(offsets.consumer_offset));
+        let name = json!(queue.broker_name);
+        let id = json!(queue.queue_id);
+        let broker = json!(offsets.broker_offset);
+        let consumer = json!(offsets.consumer_offset);
         if with_clients {
             let client = readers.get(queue).map_or("N/A", String::as_str);
             listing.row([
@@ -538,7 +541,8 @@ async fn groups(call: MqadminCommandContext) -> Result<()> {
             .await?
             .unwrap_or_default();
         let connection = connection_if_online(&call, group).await?;
-        let (mut kind, mut model) = ("", "");
+        let mut kind = "";
+        let mut model = "";
         let mut version = "OFFLINE".to_owned();
         if let Some(connection) = &connection {
             kind = if connection.consume_type == ConsumeType::ConsumeActively {
@@ -913,7 +917,8 @@ const PRODUCERS: MqadminTableLayout = MqadminTableLayout {
 };
 
 async fn producers(call: MqadminCommandContext) -> Result<()> {
-    let (group, topic) = (call.require("producerGroup"), call.require("topic"));
+    let group = call.require("producerGroup");
+    let topic = call.require("topic");
     let route = call.admin.require_route(topic).await?;
     let mut listing = MqadminTable::new(&PRODUCERS);
     // A new producer may not be connected to every broker yet.

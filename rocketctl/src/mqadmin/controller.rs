@@ -137,7 +137,8 @@ async fn selected_groups(call: &MqadminCommandContext) -> Result<Vec<BrokerData>
         .await?
         .broker_addr_table
         .into_values();
-    let (name, cluster) = (call.get("brokerName"), call.require("clusterName"));
+    let name = call.get("brokerName");
+    let cluster = call.require("clusterName");
     let is_selected =
         |data: &BrokerData| name.map_or(data.cluster == cluster, |name| data.broker_name == name);
     let found: Vec<_> = all.filter(is_selected).collect();

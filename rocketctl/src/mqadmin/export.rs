@@ -96,7 +96,8 @@ async fn groups(
 
 async fn metadata(call: MqadminCommandContext) -> Result<()> {
     let special = call.has("specialTopic");
-    let (only_topics, only_groups) = (call.has("topic"), call.has("subscriptionGroup"));
+    let only_topics = call.has("topic");
+    let only_groups = call.has("subscriptionGroup");
     if let Some(address) = call.get("brokerAddr") {
         return match (only_topics, only_groups) {
             (true, _) => {

@@ -181,7 +181,8 @@ async fn parent(call: MqadminCommandContext) -> Result<()> {
 
 async fn lite_topic(call: MqadminCommandContext) -> Result<()> {
     const ROW: &str = "%-50.40s %-14s %-14s %-30s %-12s %-18s ";
-    let (topic, name) = (call.require(PARENT.long), call.require("liteTopic"));
+    let topic = call.require(PARENT.long);
+    let name = call.require("liteTopic");
     let ask = async |address: &str| call.admin.lite_topic_info(address, topic, name).await;
     let found = ask_each(&call, ask).await?;
     call.output.show(&found, || {
@@ -221,7 +222,9 @@ async fn client(call: MqadminCommandContext) -> Result<()> {
     let ask = async |address: &str| call.admin.lite_client_info(address, &header).await;
     let found = ask_each(&call, ask).await?;
     call.output.show(&found, || {
-        let (topic, group, client) = (&header.parent_topic, &header.group, &header.client_id);
+        let topic = &header.parent_topic;
+        let group = &header.group;
+        let client = &header.client_id;
         say!("Lite Client Info: [{topic}] [{group}] [{client}]");
         print_heading(
             ROW,
@@ -248,7 +251,8 @@ async fn client(call: MqadminCommandContext) -> Result<()> {
 }
 
 async fn group(call: MqadminCommandContext) -> Result<()> {
-    let (topic, group) = (call.require(PARENT.long), call.require(GROUP.long));
+    let topic = call.require(PARENT.long);
+    let group = call.require(GROUP.long);
     let name = call.get("liteTopic").filter(|name| !name.is_empty());
     let top_k = call.number("topK")?.unwrap_or(DEFAULT_TOP_K);
     let ask = async |address: &str| {
@@ -310,7 +314,8 @@ fn print_ranking(title: &str, rows: &[LiteLagInfo]) {
 }
 
 async fn dispatch(call: MqadminCommandContext) -> Result<()> {
-    let (topic, group) = (call.require(PARENT.long), call.require(GROUP.long));
+    let topic = call.require(PARENT.long);
+    let group = call.require(GROUP.long);
     let mut brokers = route_brokers(&call.admin.require_route(topic).await?);
     if let Some(only) = call.get("brokerName") {
         brokers.retain(|broker, _| broker == only);

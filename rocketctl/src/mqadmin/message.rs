@@ -462,7 +462,8 @@ const INDEX_KEYS: MqadminTableLayout = MqadminTableLayout {
 
 async fn by_key(call: MqadminCommandContext) -> Result<()> {
     const HOUR_MS: i64 = 3_600_000;
-    let (topic, key) = (call.require("topic"), call.require("msgKey"));
+    let topic = call.require("topic");
+    let key = call.require("msgKey");
     let route = route_for(&call, topic).await?;
     let key_type = call.get("keyType").unwrap_or("K");
     let (kind, what) = match key_type {
@@ -470,7 +471,8 @@ async fn by_key(call: MqadminCommandContext) -> Result<()> {
         "T" => (MessageKeyKind::Tag, "tag"),
         other => bail!("--keyType is K for a key or T for a tag, not {other}"),
     };
-    let (begin, end) = (call.time("beginTimestamp")?, call.time("endTimestamp")?);
+    let begin = call.time("beginTimestamp")?;
+    let end = call.time("endTimestamp")?;
     let query = MessageKeyQuery {
         store_time_range_ms: (begin.unwrap_or(0), end.unwrap_or(i64::MAX)),
         previous_page_last_key: call.get("lastKey"),
@@ -496,8 +498,10 @@ async fn by_key(call: MqadminCommandContext) -> Result<()> {
     }
     let mut listing = MqadminTable::new(if is_paged { &INDEX_KEYS } else { &KEYS });
     for message in &found {
-        let (id, position) = (message.unique_id(), message.physical_offset);
-        let (queue, offset) = (json!(message.queue_id), json!(message.queue_offset));
+        let id = message.unique_id();
+        let position = message.physical_offset;
+        let queue = json!(message.queue_id);
+        let offset = json!(message.queue_offset);
         if is_paged {
             let hour = message.store_timestamp / HOUR_MS * HOUR_MS;
             let index_key = format!("{hour}@{topic}@{key_type}@{key}@{id}@{position}");
@@ -512,7 +516,8 @@ async fn by_key(call: MqadminCommandContext) -> Result<()> {
 }
 
 fn retain_in_time_range(call: &MqadminCommandContext, found: &mut Vec<MessageExt>) -> Result<()> {
-    let (begin, end) = (call.time("beginTimestamp")?, call.time("endTimestamp")?);
+    let begin = call.time("beginTimestamp")?;
+    let end = call.time("endTimestamp")?;
     found.retain(|m| {
         begin.is_none_or(|at| m.store_timestamp >= at)
             && end.is_none_or(|at| m.store_timestamp <= at)
@@ -521,7 +526,8 @@ fn retain_in_time_range(call: &MqadminCommandContext, found: &mut Vec<MessageExt
 }
 
 async fn by_unique_key(call: MqadminCommandContext) -> Result<()> {
-    let (topic, id) = (call.require("topic"), call.require("msgId"));
+    let topic = call.require("topic");
+    let id = call.require("msgId");
     let route = route_for(&call, topic).await?;
     let mut found = call
         .admin
@@ -547,7 +553,8 @@ async fn by_unique_key(call: MqadminCommandContext) -> Result<()> {
 }
 
 async fn by_offset(call: MqadminCommandContext) -> Result<()> {
-    let (topic, name) = (call.require("topic"), call.require("brokerName"));
+    let topic = call.require("topic");
+    let name = call.require("brokerName");
     let route = call.admin.require_route(topic).await?;
     let queue_id: i32 = call.require_number("queueId")?;
     let offset: i64 = call.require_number("offset")?;
@@ -804,7 +811,8 @@ async fn print(call: MqadminCommandContext) -> Result<()> {
 }
 
 async fn print_queue(call: MqadminCommandContext) -> Result<()> {
-    let (topic, name) = (call.require("topic"), call.require("brokerName"));
+    let topic = call.require("topic");
+    let name = call.require("brokerName");
     utf8(call.get("charsetName"))?;
     let route = call.admin.require_route(topic).await?;
     let address = select_broker_addr(&route, name)
@@ -929,10 +937,8 @@ async fn entries(call: MqadminCommandContext) -> Result<()> {
         None => broker::master_of(&call, topic).await?,
     };
     let index: i64 = call.require_number("index")?;
-    let (queue_id, count) = (
-        call.require_number("queue")?,
-        call.number("count")?.unwrap_or(10),
-    );
+    let queue_id = call.require_number("queue")?;
+    let count = call.number("count")?.unwrap_or(10);
     let found = call
         .admin
         .query_consume_queue(

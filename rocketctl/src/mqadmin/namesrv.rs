@@ -123,7 +123,8 @@ async fn config(call: MqadminCommandContext) -> Result<()> {
 }
 
 async fn update(call: MqadminCommandContext) -> Result<()> {
-    let (key, value) = (call.require("key"), call.require("value"));
+    let key = call.require("key");
+    let value = call.require("value");
     let changes = BTreeMap::from([(key.to_owned(), value.to_owned())]);
     let all = name_servers(&call).await?;
     for address in &all {

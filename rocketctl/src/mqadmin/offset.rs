@@ -102,7 +102,8 @@ async fn reset(
     target: OffsetResetTarget,
     written: &'static MqadminTableLayout,
 ) -> Result<(MqadminTable, bool)> {
-    let (group, topic) = (call.require("group"), call.require("topic"));
+    let group = call.require("group");
+    let topic = call.require("topic");
     let force = call.parse_bool("force").unwrap_or(true);
     let routed = call.get("cluster").unwrap_or(topic);
     let mut route = call.admin.require_route(routed).await?;
@@ -129,7 +130,8 @@ async fn reset(
             .any(|reset| reset.offline_old_and_target_offsets.is_none());
     let mut listing = MqadminTable::new(if by_broker { &BROKER_RESET } else { written });
     for reset in queues {
-        let (name, id) = (json!(reset.queue.broker_name), json!(reset.queue.queue_id));
+        let name = json!(reset.queue.broker_name);
+        let id = json!(reset.queue.queue_id);
         match reset.offline_old_and_target_offsets.filter(|_| !by_broker) {
             Some((before, wanted)) => listing.row([
                 name,
@@ -146,11 +148,9 @@ async fn reset(
 }
 
 async fn by_time(call: MqadminCommandContext) -> Result<()> {
-    let (group, topic, text) = (
-        call.require("group"),
-        call.require("topic"),
-        call.require("timestamp"),
-    );
+    let group = call.require("group");
+    let topic = call.require("topic");
+    let text = call.require("timestamp");
     let time = java::parse_time(text)?;
     let force = call.parse_bool("force").unwrap_or(true);
     if let Some(queue_id) = call.number::<i32>("queue")? {
@@ -196,11 +196,9 @@ async fn skip(call: MqadminCommandContext) -> Result<()> {
 }
 
 async fn copy(call: MqadminCommandContext) -> Result<()> {
-    let (from, to, topic) = (
-        call.require("srcGroup"),
-        call.require("destGroup"),
-        call.require("topic"),
-    );
+    let from = call.require("srcGroup");
+    let to = call.require("destGroup");
+    let topic = call.require("topic");
     let has_consumed = call.admin.require_route(&format!("%RETRY%{from}")).await;
     has_consumed.with_context(|| format!("no consumer has ever been in the group {from}"))?;
     let route = call.admin.require_route(topic).await?;

@@ -163,7 +163,8 @@ const SENT: MqadminTableLayout = MqadminTableLayout {
 };
 
 async fn send(call: MqadminCommandContext) -> Result<()> {
-    let (topic, broker) = (call.require("topic"), call.get("broker"));
+    let topic = call.require("topic");
+    let broker = call.get("broker");
     let queue_id: Option<i32> = call.number("qid")?;
     if queue_id.is_some() && broker.is_none() {
         bail!("--qid requires --broker");

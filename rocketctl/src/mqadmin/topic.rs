@@ -206,7 +206,8 @@ async fn update_list(call: MqadminCommandContext) -> Result<()> {
 }
 
 async fn delete(call: MqadminCommandContext) -> Result<()> {
-    let (topic, cluster) = (call.require("topic"), call.require("clusterName"));
+    let topic = call.require("topic");
+    let cluster = call.require("clusterName");
     let masters = call.admin.masters(Some(cluster)).await?;
     call.admin
         .delete_topic(masters.values(), topic, Some(cluster))
@@ -281,7 +282,8 @@ async fn show_route(call: MqadminCommandContext) -> Result<()> {
         return call.output.print(&route);
     }
     let mut listing = MqadminTable::new(&ROUTE);
-    let (mut read, mut write) = (0, 0);
+    let mut read = 0;
+    let mut write = 0;
     let mut brokers: Vec<_> = route.broker_datas.iter().collect();
     brokers.sort_by_key(|broker| &broker.broker_name);
     for broker in brokers {

@@ -280,7 +280,8 @@ async fn list_users(call: MqadminCommandContext) -> Result<()> {
 }
 
 async fn copy_users(call: MqadminCommandContext) -> Result<()> {
-    let (from, to) = (call.require("fromBroker"), call.require("toBroker"));
+    let from = call.require("fromBroker");
+    let to = call.require("toBroker");
     let wanted = list(call.get("usernames"));
     let mut users = call.admin.users(from, "").await?;
     users.retain(|user| wanted.is_empty() || wanted.contains(&user.username));
@@ -318,7 +319,8 @@ async fn grant(call: MqadminCommandContext, verb: &str) -> Result<()> {
 
 async fn revoke(call: MqadminCommandContext) -> Result<()> {
     for broker in brokers(&call).await? {
-        let (subject, resource) = (call.require("subject"), call.get("resources"));
+        let subject = call.require("subject");
+        let resource = call.get("resources");
         call.admin.revoke(&broker, subject, resource).await?;
         say!("delete acl to {broker} success.");
     }
@@ -370,7 +372,8 @@ async fn list_acls(call: MqadminCommandContext) -> Result<()> {
 }
 
 async fn copy_acls(call: MqadminCommandContext) -> Result<()> {
-    let (from, to) = (call.require("fromBroker"), call.require("toBroker"));
+    let from = call.require("fromBroker");
+    let to = call.require("toBroker");
     let wanted = list(call.get("subjects"));
     for acl in call.admin.acls(from, "", "").await? {
         let subject = acl.subject.clone().unwrap_or_default();

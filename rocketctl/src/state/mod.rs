@@ -475,7 +475,8 @@ mod tests {
     #[test]
     fn a_command_means_the_only_cluster_or_the_named_one() {
         let root = LocalClustersRootDir(PathBuf::from("/x"));
-        let (a, b) = (root.cluster("default", "a"), root.cluster("shop", "b"));
+        let a = root.cluster("default", "a");
+        let b = root.cluster("shop", "b");
         let all = || vec![a.clone(), b.clone()];
         assert_eq!(select(vec![a.clone()], None, "running").unwrap(), a);
         assert_eq!(select(all(), Some("b"), "running").unwrap(), b);

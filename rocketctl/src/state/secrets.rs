@@ -410,7 +410,9 @@ mod tests {
             .unwrap()
         };
         const DAY: i64 = 86_400;
-        let (first, later, last) = (at(0), at(200 * DAY), at(300 * DAY));
+        let first = at(0);
+        let later = at(200 * DAY);
+        let last = at(300 * DAY);
         assert!(first == later && later != last);
         let authority =
             |all: &KubeSecretsByName| all["demo-rocketmq-tls"][security::CA_CERTIFICATE].clone();
@@ -425,7 +427,8 @@ mod tests {
                 "apiVersion: rocketcluster.io/v1beta1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {{mode: single-master, security: {{authentication: {{}}, tls: {tls}}}}}\n"
             );
             let cluster = crate::manifest::parse(&manifest, None).unwrap().cluster;
-            let (given, users) = (KubeSecretsByName::new(), BTreeMap::new());
+            let given = KubeSecretsByName::new();
+            let users = BTreeMap::new();
             super::prepare(directory.path(), &cluster, &given, &users, 0, false).map(drop)
         };
         check("{}").unwrap();

@@ -63,7 +63,8 @@ impl FromStr for CommitLogSummary {
 
 impl fmt::Display for CommitLogSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (min, max) = (self.min_phy_offset, self.max_phy_offset);
+        let min = self.min_phy_offset;
+        let max = self.max_phy_offset;
         write!(f, "{min}-{max}:{:08x}", self.last_record_crc)
     }
 }

@@ -27,7 +27,8 @@ struct TwoBrokers {
 
 impl TwoBrokers {
     fn start(second_role: BrokerRole) -> Self {
-        let (fixture, runtime) = (LocalClusterFixture::new(), Runtime::new().unwrap());
+        let fixture = LocalClusterFixture::new();
+        let runtime = Runtime::new().unwrap();
         let servers = runtime.block_on(TestCluster::start());
         let second = runtime.block_on(spawn_broker(broker::BrokerConfig {
             broker_name: "broker-b".to_owned(),
@@ -55,7 +56,8 @@ impl TwoBrokers {
     }
 
     fn with_args<T>(&self, line: &str, run: impl FnOnce(&[&str]) -> T) -> T {
-        let ([a, b], names) = (self.addresses(), self.servers.name_server.address());
+        let [a, b] = self.addresses();
+        let names = self.servers.name_server.address();
         let line = format!("{line} -n {names}");
         let line = line.replace("$A", &a).replace("$B", &b);
         run(&Vec::from_iter(line.split(' ')))
@@ -206,11 +208,13 @@ fn the_forms_of_the_console_change_only_what_is_filled_in() {
         allow_changes: true,
         ..Default::default()
     };
-    let (admin, stop) = (c.admin().clone(), std::future::pending());
+    let admin = c.admin().clone();
+    let stop = std::future::pending();
     c.runtime
         .spawn(::console::serve(listener.into(), admin, settings, stop));
     let request = |first: &str, body: &str| {
-        let (mut stream, length) = (TcpStream::connect(address).unwrap(), body.len());
+        let mut stream = TcpStream::connect(address).unwrap();
+        let length = body.len();
         let kind = "content-type: application/x-www-form-urlencoded";
         let headers = format!("host: {address}\r\n{kind}\r\ncontent-length: {length}");
         write!(stream, "{first} HTTP/1.0\r\n{headers}\r\n\r\n{body}").unwrap();
@@ -371,9 +375,11 @@ fn on_a_terminal_hiding_and_deleting_ask_first() {
 fn on_a_terminal_data_and_backups_are_deleted_after_a_question() {
     let f = LocalClusterFixture::new();
     f.up(&f.file("{mode: single-master}"), &[]);
-    let (store, backups) = (f.data().join("default/demo"), f.directory.path().join("b"));
+    let store = f.data().join("default/demo");
+    let backups = f.directory.path().join("b");
     let store = store.join("demo-broker-0-0/data/store");
-    let (store, backups) = (store.to_str().unwrap(), backups.to_str().unwrap());
+    let store = store.to_str().unwrap();
+    let backups = backups.to_str().unwrap();
     f.ok(&["send", "-t", "orders", "-m", "x"]);
     let down = ["down", "--delete-data"];
     assert_eq!(on_terminal(&f, &down, "n"), (Some(1), true));

@@ -60,7 +60,8 @@ fn an_ordered_topic_gets_its_order_conf() {
     let brokers = c.json("cluster list");
     let field = |index: usize, name| brokers[index][name].as_str().unwrap();
     let expect = |first, second| {
-        let (a, b) = (field(0, "brokerName"), field(1, "brokerName"));
+        let a = field(0, "brokerName");
+        let b = field(1, "brokerName");
         let found = c.ok("mqadmin updateOrderConf -t fifo -m get");
         assert!(
             found.contains(&format!("[{a}:{first};{b}:{second}]")),

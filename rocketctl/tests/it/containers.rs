@@ -197,7 +197,8 @@ fn restore(f: &LocalClusterFixture, spec: &Value) -> Vec<String> {
 
 #[test]
 fn backup_and_restore_containers_work_with_users_and_tls() {
-    let (f, spec) = (LocalClusterFixture::new(), secure_spec());
+    let f = LocalClusterFixture::new();
+    let spec = secure_spec();
     store_message(&f, &spec, "saved");
     let sidecar = back_up(&f, &broker_pod(&spec));
     let agent = sidecar.address.to_string();
@@ -230,7 +231,8 @@ fn backup_and_restore_containers_work_with_users_and_tls() {
 
 #[test]
 fn console_container_works_with_users_and_tls() {
-    let (f, mut spec) = (LocalClusterFixture::new(), secure_spec());
+    let f = LocalClusterFixture::new();
+    let mut spec = secure_spec();
     f.up(&f.file(&spec.to_string()), &[]);
     f.ok(&["topic", "create", "invoices"]);
     let proxy = json!({"userHeader": "X-User", "addresses": ["127.0.0.1"]});
@@ -254,7 +256,8 @@ fn console_container_works_with_users_and_tls() {
 
 #[test]
 fn the_sidecar_reports_backups_of_another_log_and_leaves_them_alone() {
-    let (f, spec) = (LocalClusterFixture::new(), json!({"mode": "single-master"}));
+    let f = LocalClusterFixture::new();
+    let spec = json!({"mode": "single-master"});
     let pod = broker_pod(&spec);
     store_message(&f, &spec, "old");
     drop(back_up(&f, &pod));
@@ -268,7 +271,8 @@ fn the_sidecar_reports_backups_of_another_log_and_leaves_them_alone() {
 
 #[test]
 fn console_container_trusts_both_authorities_while_the_secret_changes() {
-    let (f, mut spec) = (LocalClusterFixture::new(), secure_spec());
+    let f = LocalClusterFixture::new();
+    let mut spec = secure_spec();
     f.up(&f.file(&spec.to_string()), &[]);
     f.ok(&["topic", "create", "invoices"]);
     let directory = f.data().join("default/demo/secrets/next");

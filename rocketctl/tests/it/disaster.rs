@@ -62,7 +62,8 @@ fn expect_refusal(f: &LocalClusterFixture, spec: &Value, reason: &str) {
 
 #[test]
 fn the_same_file_brings_back_three_groups_with_their_users() {
-    let (f, mut spec) = (LocalClusterFixture::new(), spec("2m-2s-sync", 3));
+    let f = LocalClusterFixture::new();
+    let mut spec = spec("2m-2s-sync", 3);
     spec["nameServer"] = json!({"replicas": 1});
     spec["security"] = json!({"authentication": {}, "tls": {"mode": "Enforcing"}});
     let file = f.file_with(&spec.to_string(), USER);
@@ -106,10 +107,8 @@ fn the_same_file_brings_back_three_groups_with_their_users() {
     f.ok(&["down"]);
     // Only the brokers' Secret is kept.
     let secrets = f.data().join("default/demo/secrets");
-    let (internal, kept) = (
-        secrets.join("demo-rocketmq-internal"),
-        f.directory.path().join("kept"),
-    );
+    let internal = secrets.join("demo-rocketmq-internal");
+    let kept = f.directory.path().join("kept");
     fs::rename(&internal, &kept).unwrap();
     disaster(&f);
     fs::create_dir_all(&secrets).unwrap();
@@ -124,7 +123,8 @@ fn the_same_file_brings_back_three_groups_with_their_users() {
     assert_eq!(f.bodies("orders").len(), 12);
     assert!(send_as("by-hand", "its-password"));
     check_new_passwords(before);
-    let (before, bodies) = (users(), f.bodies("orders").len());
+    let before = users();
+    let bodies = f.bodies("orders").len();
     f.ok(&["down"]);
     disaster(&f);
 
@@ -204,7 +204,8 @@ fn restore_only_if_no_member_has_data(mut spec: Value) {
 #[test]
 fn a_broker_does_not_begin_empty_while_the_backups_cannot_be_listed() {
     let f = LocalClusterFixture::new();
-    let (store, told) = (f.directory.path().join("store"), f.directory.path());
+    let store = f.directory.path().join("store");
+    let told = f.directory.path();
     fs::write(told.join("groups"), "0").unwrap();
     fs::write(told.join("members"), "1").unwrap();
     let restore = |from: &Path| {
@@ -231,7 +232,8 @@ fn a_broker_does_not_begin_empty_while_the_backups_cannot_be_listed() {
 
 #[test]
 fn a_damaged_object_fails_the_drill() {
-    let (f, mut spec) = (LocalClusterFixture::new(), spec("single-master", 1));
+    let f = LocalClusterFixture::new();
+    let mut spec = spec("single-master", 1);
     first_day(&f, &spec);
     spec["broker"]["backup"]["drill"] = json!({"every": "1s"});
     f.up(&f.file(&spec.to_string()), &[]);

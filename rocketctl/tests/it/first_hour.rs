@@ -68,7 +68,8 @@ fn the_commands_of_the_readme_work_in_their_order() {
     let shell = |line: &str| shell(&f, line);
     let (_, section) = README.split_once("\n## On this computer\n").unwrap();
     let (section, _) = section.split_once("\n## ").unwrap();
-    let (mut terminals, mut output) = (Vec::new(), String::new());
+    let mut terminals = Vec::new();
+    let mut output = String::new();
     for line in code_blocks(section, "sh\n").flat_map(str::lines) {
         if let Some(args) = line.strip_prefix("cargo run --profile quick -p rocketctl -- ") {
             let up = shell(&format!("rocketctl {args}"));

@@ -27,10 +27,8 @@ fn promote_pod(f: &LocalClusterFixture, spec: &Value, pod: &str) -> Output {
             .iter()
             .filter(|pod| pod["program"] == format!("mq{component}"))
         {
-            let (name, address) = (
-                pod["name"].as_str().unwrap(),
-                pod["address"].as_str().unwrap(),
-            );
+            let name = pod["name"].as_str().unwrap();
+            let address = pod["address"].as_str().unwrap();
             let item = json!({
                 "metadata": {"name": name},
                 "spec": brokers.template.spec,
@@ -97,7 +95,8 @@ fn a_group_with_failover_users_and_tls_changes_its_master_on_request() {
     f.up(&f.file(&spec.to_string()), &[]);
     succeeds(|| f.run(&["send", "-t", "orders", "-m", "x", "-q"]));
     let address = |pod: &str| f.pod(pod)["address"].as_str().unwrap().to_owned();
-    let (first, second) = (address("demo-broker-0-0"), address("demo-broker-0-1"));
+    let first = address("demo-broker-0-0");
+    let second = address("demo-broker-0-1");
     let name_server = f.name_servers();
     let mqadmin = |line: &str| {
         let words: Vec<_> = ["mqadmin"].into_iter().chain(line.split(' ')).collect();

@@ -102,12 +102,14 @@ fn saved(f: &LocalClusterFixture, file: &str) -> Value {
 
 #[test]
 fn standalone_serves_through_ports_that_it_does_not_know_and_keeps_its_messages() {
-    let (f, runtime) = (LocalClusterFixture::new(), Runtime::new().unwrap());
+    let f = LocalClusterFixture::new();
+    let runtime = Runtime::new().unwrap();
     let ports = [(); 4].map(|()| free_port());
     let options = "-t orders,payments:FIFO,chats:LITE -q 2 -g billing:FIFO -g agents:LITE=chats";
     let server = standalone(&f, ports, options);
     let [name_server, broker, _, console] = ports.map(|port| publish(&runtime, port));
-    let (names, published) = (name_server.address().to_string(), broker.address().port());
+    let names = name_server.address().to_string();
+    let published = broker.address().port();
     eventually_blocking("readiness", || get(published, "/readyz").contains("200 OK"));
 
     let route = run(&f, &names, "topic route payments -o json");
@@ -143,8 +145,10 @@ fn standalone_serves_through_ports_that_it_does_not_know_and_keeps_its_messages(
 
 #[test]
 fn a_restart_of_standalone_keeps_the_settings_that_it_is_not_given() {
-    let (f, ports) = (LocalClusterFixture::new(), [(); 4].map(|()| free_port()));
-    let (names, broker) = (format!("127.0.0.1:{}", ports[0]), ports[1]);
+    let f = LocalClusterFixture::new();
+    let ports = [(); 4].map(|()| free_port());
+    let names = format!("127.0.0.1:{}", ports[0]);
+    let broker = ports[1];
     let server = standalone(&f, ports, "-t orders:FIFO,other -q 16");
     server.await_line("RocketCluster is ready");
     run(&f, &names, "topic create orders --perm r");
@@ -180,7 +184,8 @@ fn standalone_ends_instead_of_being_ready_without_a_topic() {
 /// Testcontainers. `mqshutdown` is left out, because it would stop the brokers of other tests.
 #[test]
 fn the_commands_for_upstreams_image_run() {
-    let (f, runtime) = (LocalClusterFixture::new(), Runtime::new().unwrap());
+    let f = LocalClusterFixture::new();
+    let runtime = Runtime::new().unwrap();
     let [port, broker_port, grpc_port] = [(); 3].map(|()| free_port());
     let start = |program: &str, args: &[&str], port: u16| {
         let link = f.directory.path().join(program);
@@ -204,7 +209,8 @@ fn the_commands_for_upstreams_image_run() {
     );
 
     let [names, published] = [port, broker_port].map(|port| publish(&runtime, port));
-    let (names, number) = (names.address().to_string(), published.address().port());
+    let names = names.address().to_string();
+    let number = published.address().port();
     for (key, value) in [
         ("brokerIP1", "localhost"),
         ("listenPort", &number.to_string()),
@@ -226,17 +232,16 @@ fn the_commands_for_upstreams_image_run() {
 
 #[test]
 fn outside_of_the_image_only_this_computer_reaches_standalone() {
-    let (f, ports) = (LocalClusterFixture::new(), [(); 4].map(|()| free_port()));
+    let f = LocalClusterFixture::new();
+    let ports = [(); 4].map(|()| free_port());
     let server = standalone(&f, ports, "-t orders");
     server.await_line("RocketCluster is ready");
     // Linux has all of 127.0.0.0/8, so a port that is open on every address would answer here.
     for port in ports.into_iter().filter(|_| cfg!(target_os = "linux")) {
         assert!(TcpStream::connect(("127.0.0.2", port)).is_err(), "{port}");
     }
-    let (mut console, mut page) = (
-        TcpStream::connect(("127.0.0.1", ports[3])).unwrap(),
-        String::new(),
-    );
+    let mut console = TcpStream::connect(("127.0.0.1", ports[3])).unwrap();
+    let mut page = String::new();
     console
         .write_all(b"GET / HTTP/1.0\r\nHost: example.org\r\n\r\n")
         .unwrap();
@@ -247,7 +252,8 @@ fn outside_of_the_image_only_this_computer_reaches_standalone() {
 
 #[test]
 fn standalone_separates_namespaces_in_its_name_server_too() {
-    let (f, runtime) = (LocalClusterFixture::new(), Runtime::new().unwrap());
+    let f = LocalClusterFixture::new();
+    let runtime = Runtime::new().unwrap();
     let ports = [(); 4].map(|()| free_port());
     let file = f.directory.path().join("broker.conf");
     std::fs::write(file, "enableNamespaceV2=true\n").unwrap();

@@ -47,7 +47,8 @@ fn tls_stays_enforced_while_the_secret_changes() {
         "{error}"
     );
 
-    let (name_servers, without_tls) = (f.name_servers(), LocalClusterFixture::new());
+    let name_servers = f.name_servers();
+    let without_tls = LocalClusterFixture::new();
     for secret in [Some("first"), Some("second"), None] {
         let file = manifest(&f, secret, &certificate());
         std::thread::scope(|scope| {

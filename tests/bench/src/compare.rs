@@ -675,7 +675,8 @@ impl BenchContext<'_> {
 
     /// Puts load on upstream until it gets no faster. Returns whether it got there, and a summary.
     pub(super) fn warm(&self, run: impl Fn() -> Result<BenchLoadReport>) -> Result<(bool, String)> {
-        let (mut costs, mut seconds) = (Vec::new(), 0.0);
+        let mut costs = Vec::new();
+        let mut seconds = 0.0;
         loop {
             // The CPU time per message is a better measure than the throughput, because other
             // programs use the machine, too. A cold JVM may complete no message in a run.
@@ -801,7 +802,8 @@ impl ComparedBenchMetric {
         let better: Vec<f64> = pairs
             .iter()
             .map(|(a, b)| {
-                let (a, b) = ((self.value)(a), (self.value)(b));
+                let a = (self.value)(a);
+                let b = (self.value)(b);
                 if self.more_is_better { b / a } else { a / b }
             })
             .collect();
@@ -879,10 +881,8 @@ pub(super) fn median(values: impl Iterator<Item = f64>) -> f64 {
 
 /// The range between the marks of a row.
 fn find_marks(text: &str, row: &str) -> Result<std::ops::Range<usize>> {
-    let (begin, end) = (
-        format!("<!-- bench {row}: begin -->\n"),
-        format!("<!-- bench {row}: end -->"),
-    );
+    let begin = format!("<!-- bench {row}: begin -->\n");
+    let end = format!("<!-- bench {row}: end -->");
     let from = text
         .find(&begin)
         .with_context(|| format!("no mark {}", begin.trim()))?

@@ -87,7 +87,9 @@ pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     std::thread::sleep(WATCHED);
     let idle = (cpu()? - idle) / WATCHED.as_secs_f64();
     for (page, path, refresh) in [("topics", "/topics", 12), ("brokers", "/", 4)] {
-        let (asked, busy, began) = (servers.requests()?, cpu()?, Instant::now());
+        let asked = servers.requests()?;
+        let busy = cpu()?;
+        let began = Instant::now();
         while began.elapsed() < WATCHED {
             console.get(path)?;
             std::thread::sleep(Duration::from_secs(refresh));

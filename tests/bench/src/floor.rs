@@ -94,7 +94,8 @@ pub(crate) fn run(args: &FloorArgs) -> Result<()> {
 
 /// Writes what it gets, and reports the end of its log.
 fn run_replica(listener: &TcpListener, log: &File) -> Result<()> {
-    let (mut input, mut end) = (vec![0; READ_BUFFER], 0);
+    let mut input = vec![0; READ_BUFFER];
+    let mut end = 0;
     loop {
         let (mut master, _) = listener.accept()?;
         master.set_nodelay(true)?;
@@ -195,10 +196,8 @@ impl FloorBroker {
     }
 
     fn serve(&mut self, id: usize, header: &str, body: &[u8]) -> Result<()> {
-        let (code, opaque) = (
-            value(header, r#""code""#).parse()?,
-            value(header, r#""opaque""#),
-        );
+        let code = value(header, r#""code""#).parse()?;
+        let opaque = value(header, r#""opaque""#);
         let [topic, queue] = match code {
             SEND_MESSAGE_V2 => [r#""b""#, r#""e""#],
             _ => [r#""topic""#, r#""queueId""#],
@@ -220,7 +219,8 @@ impl FloorBroker {
             });
             return Ok(());
         }
-        let (queue, mut lag) = (self.queues.entry(name).or_default(), 0);
+        let queue = self.queues.entry(name).or_default();
+        let mut lag = 0;
         if code == PULL_MESSAGE {
             lag = queue.max_offset - value(header, r#""queueOffset""#).parse::<usize>()?;
             if lag == 0 {

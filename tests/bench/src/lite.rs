@@ -203,13 +203,15 @@ fn count_files(dir: &Path) -> Result<u64> {
 
 /// The row `lite-topics`.
 pub(super) fn many(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
-    let (runtime, side) = (runtime()?, BrokerImplementation::Ours);
+    let runtime = runtime()?;
+    let side = BrokerImplementation::Ours;
     let mut ours = bench.start(side, BenchDeploymentMode::Lite, ASYNC)?;
     let client = LiteClient::new(&ours);
     runtime.block_on(client.create_parent_and_group())?;
     runtime.block_on(client.send(0..MANY_TOPICS))?;
     let resident = |ours: &BenchCluster| anyhow::Ok(process::memory(ours.broker_pid())?.0);
-    let (filled, files) = (resident(&ours)?, count_files(&ours.store())?);
+    let filled = resident(&ours)?;
+    let files = count_files(&ours.store())?;
     let mut times = Vec::new();
     for _ in 0..3 {
         ours.kill()?;
@@ -237,10 +239,12 @@ pub(super) fn many(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
 /// of them, while their consumers wait. Returns the median CPU time of such a message in µs, from
 /// its send to its acknowledgement, and the anonymous memory in MiB.
 async fn deliver(servers: &BenchCluster, rounds: usize) -> Result<(f64, f64)> {
-    let (producer, pid) = (LiteClient::new(servers), servers.broker_pid());
+    let producer = LiteClient::new(servers);
+    let pid = servers.broker_pid();
     producer.create_parent_and_group().await?;
     producer.send(0..CONSUMED_TOPICS).await?;
-    let (delivered, mut consumers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
+    let delivered = Arc::new(AtomicU64::new(0));
+    let mut consumers = JoinSet::new();
     for number in 0..CLIENTS {
         let client = LiteClient::new(servers);
         client.subscribe(number).await?;
@@ -250,7 +254,8 @@ async fn deliver(servers: &BenchCluster, rounds: usize) -> Result<(f64, f64)> {
     let mut costs = Vec::new();
     for round in 0..=rounds {
         let cpu = process::cpu_seconds(pid)?;
-        let (mut before, mut expected) = (0, CONSUMED_TOPICS);
+        let mut before = 0;
+        let mut expected = CONSUMED_TOPICS;
         if round > 0 {
             (before, expected) = (count(), ROUND_MESSAGES);
             let first = (round as u64 * ROUND_MESSAGES) % CONSUMED_TOPICS;
@@ -329,7 +334,8 @@ pub(super) fn send(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         };
         let mut ratios = Vec::new();
         for _ in 0..bench.args.pairs {
-            let (plain, lite) = (rate("Ordinary", "")?, rate(PARENT, &lite)?);
+            let plain = rate("Ordinary", "")?;
+            let lite = rate(PARENT, &lite)?;
             eprintln!("lite sends {connections}x{window}: {plain:.0} and {lite:.0} /s");
             ratios.push(lite / plain);
         }

@@ -534,7 +534,8 @@ pub(super) fn memory(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let (_, original_loaded) = process::memory(original.broker_pid())?;
     let (_, loaded) = process::memory(ours.broker_pid())?;
     let line = |what: &str, original: u64, ours: u64, bar| {
-        let (original, ours) = (original as f64 / MIB, ours as f64 / MIB);
+        let original = original as f64 / MIB;
+        let ours = ours as f64 / MIB;
         BenchResultRow::at_most(what, ours, "MiB", bar).upstream(original, "MiB", original / ours)
     };
     Ok(vec![
@@ -731,7 +732,8 @@ fn measure_acl_reload(
     change: impl FnOnce() -> Result<()>,
 ) -> Result<(f64, f64)> {
     const LONGEST: Duration = Duration::from_secs(60);
-    let (began, before) = (Instant::now(), process::cpu_seconds(servers.broker_pid())?);
+    let began = Instant::now();
+    let before = process::cpu_seconds(servers.broker_pid())?;
     change()?;
     with_admin_as(servers, user, secret, async |admin, broker| {
         while let Err(error) = admin.broker_config(broker).await {
@@ -745,7 +747,8 @@ fn measure_acl_reload(
 }
 
 pub(super) fn start(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
-    let (mut cold, mut up) = (Vec::new(), Vec::new());
+    let mut cold = Vec::new();
+    let mut up = Vec::new();
     for n in 0..STARTS {
         cold.push(
             bench
@@ -839,7 +842,9 @@ pub(super) fn queues(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     };
     // Writes to each queue once, so that its files exist.
     run("Many", MANY, 2.0)?;
-    let (mut growth, mut few, mut many) = (Vec::new(), Vec::new(), Vec::new());
+    let mut growth = Vec::new();
+    let mut few = Vec::new();
+    let mut many = Vec::new();
     for _ in 0..bench.args.pairs {
         let seconds = bench.args.duration.min(3.0);
         let cpu = |r: BenchLoadReport| r.broker_cpu_us_per_message.context("no CPU time");
@@ -893,7 +898,8 @@ pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             ..sends(&ours, 16, 1)
         })
     };
-    let (mut kept, mut read) = (Vec::new(), Vec::new());
+    let mut kept = Vec::new();
+    let mut read = Vec::new();
     for n in 1..=bench.args.pairs {
         let alone = hot()?;
         rustix::fs::sync();
@@ -1163,7 +1169,8 @@ pub(super) fn topic_change(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRo
         ("one broker", BenchDeploymentMode::Alone),
         ("dledger", BenchDeploymentMode::Dledger),
     ] {
-        let (mut few, mut many) = (Vec::new(), Vec::new());
+        let mut few = Vec::new();
+        let mut many = Vec::new();
         for _ in 0..bench.args.pairs {
             few.push(topic_change_ms(bench, mode, 10)?);
             many.push(topic_change_ms(bench, mode, 10_000)?);
@@ -1196,7 +1203,8 @@ fn topic_change_ms(
         let topic_config_list = (0..topic_count).map(|number| topic(number, 4)).collect();
         let topics = CreateTopicListRequestBody { topic_config_list };
         admin.create_topics(broker, &topics).await?;
-        let (began, mut changes) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut changes = 0;
         while began.elapsed().as_secs_f64() < bench.args.duration {
             admin
                 .create_topic(broker, &topic(0, 1 + changes % 2))

@@ -365,7 +365,8 @@ impl BenchCluster {
     pub(super) fn default_clients(&self, cache: &Path) -> Result<Command> {
         let source = self.dir.join("DefaultClients.java");
         fs::write(&source, DEFAULT_CLIENTS)?;
-        let (jars, home) = (controller_jars(cache)?, self.dir.join("clients"));
+        let jars = controller_jars(cache)?;
+        let home = self.dir.join("clients");
         let mut command = java(&jars, &home, "256m", None, &source.to_string_lossy())?;
         command.arg(self.mode.name_servers(self.side, 0).join(";"));
         Ok(command)
@@ -456,7 +457,8 @@ fn broker_conf(
     home: &Path,
     extra: &str,
 ) -> String {
-    let (store, tls) = (home.join("store"), home.join(TLS_FILE));
+    let store = home.join("store");
+    let tls = home.join(TLS_FILE);
     let first = side.ports().0;
     let name_servers = mode.name_servers(side, 0).join(";");
     let port_of = |n: usize| first + PORT_STEP * n as u16;
@@ -889,7 +891,8 @@ fn proxy(jars: &Path, home: &Path, heap: &str, port: u16, name_server: u16) -> R
 /// Writes a certificate, and the settings that name it, into a broker's directory.
 fn write_certificate(home: &Path) -> Result<()> {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
-    let (certificate, key) = (home.join("tls.crt"), home.join("tls.key"));
+    let certificate = home.join("tls.crt");
+    let key = home.join("tls.key");
     fs::write(&certificate, made.cert.pem())?;
     fs::write(&key, made.signing_key.serialize_pem())?;
     let settings = format!(

@@ -168,7 +168,8 @@ impl SavedBenchResults {
                 (time.percentile == percentile).then(|| format!("{:.1},{:.1}", x(time.rate), y(ms)))
             };
             let points = Vec::from_iter(times.iter().filter_map(point)).join(" ");
-            let (dashes, legend) = (if percentile == 50 { "none" } else { "5" }, 70 + 22 * row);
+            let dashes = if percentile == 50 { "none" } else { "5" };
+            let legend = 70 + 22 * row;
             let _ = writeln!(
                 svg,
                 r#"<g fill="none" stroke="{colour}" stroke-width="2" stroke-dasharray="{dashes}"><polyline points="{points}"/><path d="M616 {legend}h25"/></g><text x="650" y="{}">{name}, p{percentile}</text>"#,
@@ -191,7 +192,8 @@ impl SavedBenchResults {
                 .map(|ratio| ratio.high)
                 .fold(1.0, f64::max);
         let bottom = TOP + ROW * self.ratios(true).count();
-        let (height, parity) = (bottom + 32, LEFT + scale);
+        let height = bottom + 32;
+        let parity = LEFT + scale;
         let mut svg = format!(
             r##"<svg xmlns="http://www.w3.org/2000/svg" width="760" height="{height}" viewBox="0 0 760 {height}" font-family="sans-serif" font-size="13" fill="#1f2328">
 <rect width="760" height="{height}" rx="6" fill="#fff"/>
@@ -201,7 +203,8 @@ impl SavedBenchResults {
         );
         for (n, ratio) in self.ratios(true).enumerate() {
             let y = TOP + ROW * n + ROW / 2;
-            let (low, high) = (LEFT + ratio.low * scale, LEFT + ratio.high * scale);
+            let low = LEFT + ratio.low * scale;
+            let high = LEFT + ratio.high * scale;
             let _ = writeln!(
                 svg,
                 r##"<g transform="translate(0 {y})"><text x="{}" y="4" text-anchor="end">{}</text><rect x="{LEFT}" y="-8" width="{:.1}" height="16" fill="#7db4ea"/><path d="M{low:.1} 0H{high:.1}" stroke="#1f2328"/><text x="{:.1}" y="4">{:.1}×</text></g>"##,

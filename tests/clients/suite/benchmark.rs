@@ -91,7 +91,8 @@ impl Benchmark {
                 .collect()
         };
         let report = cx.sandbox.wait_for(class, || {
-            let (stdout, stderr) = (process.stdout(), process.stderr());
+            let stdout = process.stdout();
+            let stderr = process.stderr();
             for line in complete_lines(&stdout).chain(complete_lines(&stderr)) {
                 let is_timeout = line.contains("Timeout") || line.contains("TooMuchRequest");
                 assert!(is_timeout || !line.contains("Exception"), "{class}: {line}");

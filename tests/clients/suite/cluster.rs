@@ -125,7 +125,9 @@ impl Cluster {
         let mut config = format!("{keys}listenPort={}\n", address.port());
         let mut command = match name_server {
             Implementation::Ours => {
-                let (host, http_port, files) = (address.ip(), free_port(), sandbox.path(&name));
+                let host = address.ip();
+                let http_port = free_port();
+                let files = sandbox.path(&name);
                 config += &format!(
                     "bindAddress={host}\nhttpPort={http_port}\n\
                      kvConfigPath={files}.json\nconfigStorePath={files}.properties\n"

@@ -211,7 +211,8 @@ fn run_concurrently<'a>(tests: &[&'a Test], arguments: &Arguments) -> BTreeMap<&
                 running.remove(name);
                 outcomes.insert(name, outcome);
             }
-            let (name, sender) = (test.name.as_str(), &sender);
+            let name = test.name.as_str();
+            let sender = &sender;
             running.insert(name, test.schedule);
             let body = move || TestContext::run(name, shared, &test.body);
             thread::Builder::new()

@@ -195,7 +195,9 @@ impl Sandbox {
         mut condition: impl FnMut() -> O,
     ) -> O::Value {
         let start = Instant::now();
-        let (mut measured_at, mut changed_at, mut last_size) = (start, start, 0);
+        let mut measured_at = start;
+        let mut changed_at = start;
+        let mut last_size = 0;
         loop {
             self.assert_servers_run();
             match condition().into_result() {

@@ -66,7 +66,8 @@ pub(crate) fn binary_headers(cx: &TestContext, version: &str) {
 /// Java's remoting client and Python's gRPC client pass their scenarios in a namespace, and create
 /// nothing outside of it.
 pub(crate) fn namespaces(cx: &TestContext) {
-    let (ours, key) = (Implementation::Ours, "enableNamespaceV2");
+    let ours = Implementation::Ours;
+    let key = "enableNamespaceV2";
     let keys = format!("{key}=true\n");
     let mut cluster = Cluster::with_name_server_keys(&cx.sandbox, ours, ours, &keys);
     cluster.start(["broker-a", "broker-b"].map(|name| {

@@ -24,16 +24,12 @@ use crate::measurements::{CONCURRENCY, NAMESPACE, TIMEOUT};
 
 /// Copies all objects of a cluster, and returns the seconds until all pods of the copies are ready.
 pub(crate) async fn create(client: &Client, model: &str, copies: usize) -> Result<f64> {
-    let (accounts, maps, services) = (
-        &objects::<ServiceAccount>(client, model).await?,
-        &objects::<ConfigMap>(client, model).await?,
-        &objects::<Service>(client, model).await?,
-    );
-    let (budgets, policies, sets) = (
-        &objects::<PodDisruptionBudget>(client, model).await?,
-        &objects::<NetworkPolicy>(client, model).await?,
-        &objects::<StatefulSet>(client, model).await?,
-    );
+    let accounts = &objects::<ServiceAccount>(client, model).await?;
+    let maps = &objects::<ConfigMap>(client, model).await?;
+    let services = &objects::<Service>(client, model).await?;
+    let budgets = &objects::<PodDisruptionBudget>(client, model).await?;
+    let policies = &objects::<NetworkPolicy>(client, model).await?;
+    let sets = &objects::<StatefulSet>(client, model).await?;
     let begun = Instant::now();
     let names: Vec<String> = (0..copies).map(|n| format!("bare{n}")).collect();
     let all = stream::iter(&names).map(|name| async move {

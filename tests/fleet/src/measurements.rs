@@ -91,7 +91,8 @@ pub(crate) async fn run(args: Args) -> Result<()> {
 
     if args.clusters > 0 {
         let names: BTreeSet<String> = (0..args.clusters).map(|n| format!("c{n}")).collect();
-        let (before, begun) = (operator.usage()?, Instant::now());
+        let before = operator.usage()?;
+        let begun = Instant::now();
         stream::iter(&names)
             .map(|name| fleet.apply(name, json!({"mode": "single-master"})))
             .buffer_unordered(CONCURRENCY)

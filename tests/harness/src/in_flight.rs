@@ -46,7 +46,8 @@ impl InFlightLoad {
     /// Apache's brokers before 5.0 do not deliver timer messages.
     pub fn new(admin: AdminClient, topic: &str, has_timer_messages: bool) -> Self {
         let state = Arc::<Mutex<LoadState>>::default();
-        let (producer, shared) = (RemotingClient::default(), Arc::clone(&state));
+        let producer = RemotingClient::default();
+        let shared = Arc::clone(&state);
         producer.set_handler(move |_, check| {
             if check.code == request_code::CHECK_TRANSACTION_STATE {
                 let mut state = shared.lock();
@@ -142,12 +143,14 @@ impl InFlightLoad {
             state.sends
         };
         // A master that refuses sends still takes offsets.
-        let (topic, offset) = (&self.topic, (n % 3).cast_signed());
+        let topic = &self.topic;
+        let offset = (n % 3).cast_signed();
         let commit = self
             .admin
             .update_consumer_offset(master, CONSUMER_GROUP, topic, 0, offset);
         let _ = commit.await;
-        let (is_retried, is_half) = (n % 5 == 2, n % 5 == 3);
+        let is_retried = n % 5 == 2;
+        let is_half = n % 5 == 3;
         let kind = match n % 5 {
             1 => "DELAY\u{1}1\u{2}".to_owned(),
             3 => format!("TRAN_MSG\u{1}true\u{2}PGROUP\u{1}{PRODUCER_GROUP}\u{2}"),
@@ -157,7 +160,8 @@ impl InFlightLoad {
             }
             _ => String::new(),
         };
-        let (body, id) = (format!("load-{n}"), format!("{n:032}"));
+        let body = format!("load-{n}");
+        let id = format!("{n:032}");
         let header = SendMessageRequestHeader {
             producer_group: PRODUCER_GROUP.into(),
             topic: self.topic.clone(),
@@ -202,7 +206,8 @@ impl InFlightLoad {
 
     /// The bodies in the first queue of a topic.
     async fn bodies(&self, broker: &str, topic: &str) -> BTreeSet<String> {
-        let (mut bodies, mut offset) = (BTreeSet::new(), 0);
+        let mut bodies = BTreeSet::new();
+        let mut offset = 0;
         while let Ok((messages, header)) = self.admin.pull(broker, topic, 0, offset, 32).await
             && header.next_begin_offset > offset
         {

@@ -170,7 +170,8 @@ async fn accept(
             accepted = listener.accept() => {
                 let Ok((client, _)) = accepted else { continue };
                 counters.connections.fetch_add(1, Ordering::Relaxed);
-                let (orders, counters) = (orders.clone(), Arc::clone(&counters));
+                let orders = orders.clone();
+                let counters = Arc::clone(&counters);
                 runtime::task::spawn_in(&mut open, async move {
                     forward_connection(client, server, orders, &counters).await;
                 });
@@ -201,7 +202,8 @@ async fn forward_connection(
     reset(&server);
     let (mut of_client, mut to_client) = tokio::io::split(client);
     let (mut of_server, mut to_server) = tokio::io::split(server);
-    let (there, back) = (orders.clone(), orders.clone());
+    let there = orders.clone();
+    let back = orders.clone();
     let ended = async {
         loop {
             if orders.changed().await.is_err() || orders.borrow().generation != generation {
@@ -371,7 +373,8 @@ mod tests {
         // With room for one byte, each is read separately.
         let (mut client, mut from) = tokio::io::duplex(1);
         tokio::spawn(async move { client.write_all(&[7; 20]).await });
-        let (mut to, forwarded) = (Vec::new(), AtomicU64::new(0));
+        let mut to = Vec::new();
+        let forwarded = AtomicU64::new(0);
         let begun = Instant::now();
         forward_direction(
             &mut from,

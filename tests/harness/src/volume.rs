@@ -58,7 +58,8 @@ impl Disk for SimulatedDisk {
                 file: file.try_clone().unwrap(),
                 replaced: Vec::new(),
             });
-        let (mut at, write) = (position, self.writes.fetch_add(1, Ordering::Relaxed));
+        let mut at = position;
+        let write = self.writes.fetch_add(1, Ordering::Relaxed);
         while !before.is_empty() {
             let len = before
                 .len()
@@ -180,7 +181,8 @@ impl Volume {
         fs::create_dir_all(&self.root).unwrap();
         fs::write(self.root.join("abort"), b"1").unwrap();
         let path = self.root.join("offsets");
-        let (mut bytes, boot) = (fs::read(&path).unwrap_or_default(), store::boot_id());
+        let mut bytes = fs::read(&path).unwrap_or_default();
+        let boot = store::boot_id();
         if let Some(at) = bytes.windows(boot.len()).position(|window| window == boot) {
             bytes[at] ^= 1;
             let (content, crc) = bytes.split_last_chunk_mut().unwrap();
@@ -217,7 +219,8 @@ impl Volume {
     pub fn copy_backup_from(&mut self, source: &Self) {
         self.clear();
         for directory in ["commitlog", "config", "timers"] {
-            let (from, to) = (source.root.join(directory), self.root.join(directory));
+            let from = source.root.join(directory);
+            let to = self.root.join(directory);
             fs::create_dir_all(&to).unwrap();
             for entry in fs::read_dir(&from).into_iter().flatten() {
                 let name = entry.unwrap().file_name().into_string().unwrap();
@@ -235,7 +238,8 @@ impl Volume {
 fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if from.is_dir() {
             copy_directory(&from, &to);
         } else {

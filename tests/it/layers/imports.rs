@@ -282,7 +282,8 @@ impl ImportGraph {
     }
 
     fn reachable_from<'a>(&'a self, start: &'a String) -> BTreeSet<&'a String> {
-        let (mut reached, mut pending) = (BTreeSet::new(), vec![start]);
+        let mut reached = BTreeSet::new();
+        let mut pending = vec![start];
         while let Some(node) = pending.pop() {
             let used = self.edges.get(node).into_iter().flat_map(BTreeMap::keys);
             pending.extend(used.filter(|used| reached.insert(*used)));

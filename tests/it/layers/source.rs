@@ -63,7 +63,8 @@ impl CrateReader<'_> {
     /// Adds the modules that `code` declares, and returns the rest of it without tests.
     fn own_tokens(&mut self, path: &[String], file: &Path, code: TokenStream) -> Vec<TokenTree> {
         let code = Vec::from_iter(code);
-        let (mut own, mut rest) = (Vec::new(), &code[..]);
+        let mut own = Vec::new();
+        let mut rest = &code[..];
         while let Some((token, after)) = rest.split_first() {
             rest = after;
             match (token, after) {

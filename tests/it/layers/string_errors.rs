@@ -41,7 +41,8 @@ fn scan(tokens: &[TokenTree], mut item: String) -> Vec<String> {
 
 /// `E`, if `tokens` begin with `<T, E>` or `::<T, E>`.
 fn second_type_argument(tokens: &[TokenTree]) -> Option<&[TokenTree]> {
-    let (mut depth, mut start) = (0, None);
+    let mut depth = 0;
+    let mut start = None;
     for (index, token) in tokens.iter().enumerate() {
         if is_punct(token, '<') {
             depth += 1;

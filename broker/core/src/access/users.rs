@@ -257,10 +257,8 @@ impl AclUser {
         match resource {
             None => new.policies.clear(),
             Some(resource) => {
-                let (kind, resource) = (
-                    policy_type(kind)?,
-                    AclResourcePattern::read(resource)?.text(),
-                );
+                let kind = policy_type(kind)?;
+                let resource = AclResourcePattern::read(resource)?.text();
                 for policy in &mut new.policies {
                     if policy.policy_type.as_deref() == Some(kind) {
                         policy.entries.retain(|entry| entry.resource != resource);
@@ -705,7 +703,8 @@ mod tests {
 
     #[test]
     fn the_most_specific_entry_decides_and_denying_before_allowing() {
-        let (publish, subscribe) = (AclActionSet::PUB, AclActionSet::SUB);
+        let publish = AclActionSet::PUB;
+        let subscribe = AclActionSet::SUB;
         for (permissions, name, actions, expected) in [
             (&[][..], "a", publish, false),
             (&["Topic:a pub ALLOW"], "a", publish, true),

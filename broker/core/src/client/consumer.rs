@@ -510,7 +510,8 @@ impl ConsumerGroupState {
         latest: &[SubscriptionData],
         memory: &MemoryPool,
     ) -> (bool, bool) {
-        let (mut changed, mut is_complete) = (false, true);
+        let mut changed = false;
+        let mut is_complete = true;
         let from = info.connection_id;
         for data in latest {
             let replaces = self
@@ -672,7 +673,8 @@ pub(super) mod tests {
     #[test]
     fn a_subscription_counts_for_as_long_as_its_group_has_it() {
         let consumers = ConsumerManager::default();
-        let (pool, long) = (&consumers.subscription_memory, "t".repeat(10_000));
+        let pool = &consumers.subscription_memory;
+        let long = "t".repeat(10_000);
         let register = |connection, expression: &str, version| {
             let info = client(connection, &connection.to_string(), 0);
             consumers

@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn a_freeze_is_noticed_before_and_after_the_next_tick() {
-        let (state, start) = (RequestForwardingState::default(), Instant::now());
+        let state = RequestForwardingState::default();
+        let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         assert!(!state.was_frozen(at(60_000)), "nothing ticks");
         state.tick(at(0), Duration::from_secs(3));
@@ -141,7 +142,8 @@ mod tests {
 
     #[test]
     fn a_request_counts_until_it_is_answered_and_some_time_has_passed() {
-        let (state, start) = (RequestForwardingState::default(), Instant::now());
+        let state = RequestForwardingState::default();
+        let start = Instant::now();
         let is_idle = |after| state.is_idle(Duration::from_secs(2), start + after);
         assert!(is_idle(Duration::ZERO));
         let request = state.begin(start);

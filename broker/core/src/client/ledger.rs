@@ -99,7 +99,8 @@ impl ClientRegistrationMemoryTracker {
         group: &str,
         subscriptions: impl IntoIterator<Item = SubscriptionData>,
     ) -> bool {
-        let (mut bytes, mut copy) = (0, 0);
+        let mut bytes = 0;
+        let mut copy = 0;
         for data in subscriptions {
             bytes += subscription_bytes(&data);
             copy += ENTRY_BYTES / 2 + data.topic.len() + data.sub_string.len();
@@ -123,7 +124,8 @@ impl ClientRegistrationMemoryTracker {
         });
         let accounts = &mut *self.0.lock();
         let account = accounts.connections.entry(connection).or_default();
-        let (mut own, mut all) = (account.total_bytes, accounts.total_bytes);
+        let mut own = account.total_bytes;
+        let mut all = accounts.total_bytes;
         for (registration, bytes) in &registrations {
             let before = account
                 .bytes_by_registration
@@ -208,7 +210,8 @@ mod tests {
 
     #[test]
     fn all_connections_together_have_a_limit() {
-        let (ledger, data) = (ClientRegistrationMemoryTracker::default(), consumer("G"));
+        let ledger = ClientRegistrationMemoryTracker::default();
+        let data = consumer("G");
         let refused = (0..100).find(|connection| !ledger.admit_consumer(*connection, &data));
         assert_eq!(refused, Some(63));
         ledger.connection_closed(0);

@@ -396,7 +396,8 @@ mod tests {
 
     #[test]
     fn a_late_renewal_waits_for_the_log() {
-        let (locks, queue) = (RebalanceLockManager::default(), MessageQueue::default());
+        let locks = RebalanceLockManager::default();
+        let queue = MessageQueue::default();
         locks.begin_logging(Duration::ZERO);
         let waits = [0, 20, 40, 71].map(|second| {
             locks.try_lock_batch("G", [&queue], "c", Duration::from_secs(second));

@@ -338,7 +338,8 @@ impl DueMessageDeliverer {
         let position =
             |message: &DueDelayedMessage<'_>| message.record.physical_offset.unsigned_abs();
         let batch = Vec::from_iter(messages.iter().map(position));
-        let (escaped, missing) = (self.state_log.escaped(), || EscapeError::MissingOutcome);
+        let escaped = self.state_log.escaped();
+        let missing = || EscapeError::MissingOutcome;
         let sent = escaped.send_rest(&batch, missing, |unsent| {
             others.send(&Vec::from_iter(
                 unsent.iter().map(|at| messages[*at].outgoing()),

@@ -418,7 +418,8 @@ impl TimerMessageService {
         mut each: impl FnMut(&MessageRecordView<'_>),
     ) -> Result<(), ReadError> {
         let places: Vec<_> = units.map(place).collect();
-        let (mut rest, mut bytes) = (places.as_slice(), Vec::new());
+        let mut rest = places.as_slice();
+        let mut bytes = Vec::new();
         while !rest.is_empty() {
             let (batch, others) = rest.split_at(batch_len(rest.iter().map(|place| place.1)));
             rest = others;
@@ -831,7 +832,8 @@ impl TimerMessageService {
         let Some(queue) = self.store.find_queue(TIMER_TOPIC, 0) else {
             return Ok(false);
         };
-        let (min, max) = (queue.min_offset(), queue.max_offset());
+        let min = queue.min_offset();
+        let max = queue.max_offset();
         let unit = |offset| -> Result<_, ReadError> {
             let units = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
             Ok(units.first().map(|(position, ..)| position.unsigned_abs()))
@@ -864,7 +866,9 @@ impl TimerMessageService {
         }
         let mut bytes = Vec::new();
         let records = self.store.read_records(places, &mut bytes)?;
-        let (mut waiting, mut late, mut gone) = (Vec::new(), Vec::new(), 0);
+        let mut waiting = Vec::new();
+        let mut late = Vec::new();
+        let mut gone = 0;
         for (record, offset) in records.into_iter().zip(from..) {
             let found = record.and_then(|place| {
                 let record = &bytes[place];
@@ -1065,7 +1069,8 @@ impl TimerMessageService {
             .collect();
         let mut bytes = Vec::new();
         let records = self.store.read_records(places, &mut bytes)?;
-        let (mut due, mut gone) = (Vec::with_capacity(records.len()), 0);
+        let mut due = Vec::with_capacity(records.len());
+        let mut gone = 0;
         let slot_ms = slot.due_ms.to_string();
         for record in records {
             let record = record.and_then(|place| MessageRecordView::parse(&bytes[place]).ok());
@@ -1440,7 +1445,8 @@ impl TimerWorkerState {
             .front()
             .filter(|next| next.0 <= confirm)
         {
-            let (old, new) = (self.confirmed_progress.1, next.1);
+            let old = self.confirmed_progress.1;
+            let new = next.1;
             if new.read_time_ms < old.read_time_ms || new.queue_offset < old.queue_offset {
                 // The clock was set back, or the log was truncated.
                 self.pending_checkpoint = None;

@@ -250,7 +250,8 @@ mod tests {
     #[test]
     fn a_filter_counts_with_its_parsed_form() {
         const PARTS: usize = 1_000;
-        let (cache, budget) = (FilterCache::default(), MemoryBudget::unlimited());
+        let cache = FilterCache::default();
+        let budget = MemoryBudget::unlimited();
         let bytes_of_part = |filter: SubscriptionFilter| {
             let _memory = filter.reserve(&budget).unwrap();
             budget.long_polls.used() / PARTS

@@ -360,7 +360,8 @@ impl LiteSubscriptionTableInner {
         key: LiteParentTopicGroupClientKey<'_>,
         user: Option<&str>,
     ) -> Option<()> {
-        let (user, subscriptions) = (user?, self.client(key)?.subscribed_topics.len());
+        let user = user?;
+        let subscriptions = self.client(key)?.subscribed_topics.len();
         let usage = self.usage_by_user.add_client(user, subscriptions);
         self.client_mut(key)?.usage = Some(usage);
         Some(())
@@ -490,9 +491,11 @@ impl LiteSubscriptionTableInner {
             CompleteAdd => known.filter(|name| !names.contains(*name)).collect(),
             CompleteRemove => known.collect(),
         };
-        let (mut added, mut outcome) = (Vec::new(), LiteSubscriptionOutcome::default());
+        let mut added = Vec::new();
+        let mut outcome = LiteSubscriptionOutcome::default();
         let group = self.group(key.parent_topic, key.group);
-        let (mut rows, mut taken_over) = (LiteSubscriptionStateLogRow::all(key, Ended, &ended), 0);
+        let mut rows = LiteSubscriptionStateLogRow::all(key, Ended, &ended);
+        let mut taken_over = 0;
         for name in to_add.into_iter().flatten().map(String::as_str) {
             let eviction = |client_id: Arc<str>, connection_id| LiteEvictionNotice {
                 client_id,
@@ -659,7 +662,8 @@ impl LiteSubscriptionTable {
     ) {
         let now = self.clock.monotonic();
         self.update(|table| {
-            let (mut rows, mut gone) = (Vec::new(), Vec::new());
+            let mut rows = Vec::new();
+            let mut gone = Vec::new();
             for (key, client) in table.all_clients() {
                 if is_gone(key, now.saturating_sub(client.last_access_at)) {
                     let names = client
@@ -939,7 +943,8 @@ impl LiteSubscriptionTable {
 
     /// What is known of a client.
     pub fn client(&self, parent: &str, group: &str, client: &str) -> Option<LiteClientInfo> {
-        let (now, now_ms) = (self.clock.monotonic(), self.clock.now_ms());
+        let now = self.clock.monotonic();
+        let now_ms = self.clock.now_ms();
         let to_ms = |time: Duration| {
             let age = now.saturating_sub(time).as_millis();
             now_ms.saturating_sub(i64::try_from(age).unwrap_or(i64::MAX))

@@ -137,7 +137,8 @@ fn a_list_that_cannot_fit_is_refused_before_its_names_are_looked_at() {
 
 #[test]
 fn a_busy_lite_topic_does_not_pass_the_others() {
-    let (table, suspended_polls) = (table(), PullRequestHoldService::default());
+    let table = table();
+    let suspended_polls = PullRequestHoldService::default();
     change(&table, "1", PartialAdd, "abc", RULES).unwrap();
     let mut served = String::new();
     for _ in 0..6 {
@@ -164,7 +165,8 @@ fn a_client_gets_nothing_while_its_offsets_may_move() {
 fn a_copy_follows_any_changes_and_nothing_is_left_at_the_end() {
     for seed in 0..50 {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let (master, slave) = (table(), table());
+        let master = table();
+        let slave = table();
         for _ in 0..60 {
             let client = rng.choice(["1", "2", "3"]).unwrap();
             let actions = [

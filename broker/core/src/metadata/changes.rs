@@ -78,7 +78,8 @@ impl UnloggedMetadataChanges {
             return Err(PutError::NotLeader);
         }
         if let Some(size) = largest.filter(|size| *size > MAX_ROW_BYTES) {
-            let (size, limit) = (size as usize, MAX_ROW_BYTES as usize);
+            let size = size as usize;
+            let limit = MAX_ROW_BYTES as usize;
             return Err(PutError::MessageTooLarge { size, limit });
         }
         let is_being_deleted = |t: &TopicConfig| queue.topics_being_deleted.contains(&t.topic_name);

@@ -31,7 +31,8 @@ pub fn offsets(
     let queues: BTreeSet<i32> = local.keys().chain(master.keys()).copied().collect();
     let mut kept = OffsetsByQueue::new();
     for queue in queues {
-        let (here, remote) = (local.get(&queue).copied(), master.get(&queue).copied());
+        let here = local.get(&queue).copied();
+        let remote = master.get(&queue).copied();
         let changed = seen.is_some_and(|seen| seen.get(&queue).copied() != remote);
         let offset = match (here, own.get(&queue).copied()) {
             (Some(here), Some(base)) if !changed || remote > Some(base) => {

@@ -435,7 +435,8 @@ impl AclUserManager {
     }
 
     fn save(&self) {
-        let (table, path) = (self.table.load_full(), self.path.clone());
+        let table = self.table.load_full();
+        let path = self.path.clone();
         let password_location = self.password_location;
         self.config_writer.save_later(self.path.clone(), move || {
             config_file::ensure_private_file(&path);
@@ -572,7 +573,8 @@ mod tests {
         let config_writer = Arc::new(ConfigFileWriter::start().unwrap());
         let users = open(directory.path(), &config_writer);
         ["a", "b", "c"].iter().for_each(|name| create(&users, name));
-        let (mut all, mut after) = (AclUserTableSnapshot::default(), Some(String::new()));
+        let mut all = AclUserTableSnapshot::default();
+        let mut after = Some(String::new());
         let mut parts = 0;
         while let Some(last) = after {
             let (part, next) = users.page_after(&last, 1);

@@ -150,7 +150,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_failed_send_is_recent_for_a_while_and_counted_for_ever() {
-        let (counter, window) = (FailedSendCounter::default(), Duration::from_secs(30));
+        let counter = FailedSendCounter::default();
+        let window = Duration::from_secs(30);
         counter.record(response_code::SLAVE_NOT_AVAILABLE);
         counter.record(response_code::MESSAGE_ILLEGAL);
         let recent = Vec::from_iter(counter.recent(window));

@@ -83,7 +83,8 @@ impl FromStr for ReceiptHandle {
             start_offset: next(parts)?,
             pop_time: next(parts)?,
         };
-        let (invisible_ms, revive_queue_id) = (next(parts)?, next(parts)?);
+        let invisible_ms = next(parts)?;
+        let revive_queue_id = next(parts)?;
         let topic_kind = match next::<u8>(parts)? {
             0 => PopSourceTopicKind::Topic,
             1 => PopSourceTopicKind::Retry,

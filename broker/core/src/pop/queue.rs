@@ -425,7 +425,8 @@ impl QueuePopLeases {
     /// Messages whose lease has ended, until about `most` are found.
     pub fn expired(&mut self, now: i64, most: usize) -> ExpiredPopLeases {
         let mut expired = ExpiredPopLeases::default();
-        let (mut found, mut free) = (0, Vec::new());
+        let mut found = 0;
+        let mut free = Vec::new();
         for entry in &self.batches_by_expiry {
             let (until, id) = *entry;
             if until > now || found >= most {

@@ -198,7 +198,8 @@ pub fn read<'a>(
     if fields.byte()? != VERSION {
         return Err(MalformedPopLeaseRecord);
     }
-    let (mut group, mut topic) = ("", "");
+    let mut group = "";
+    let mut topic = "";
     while !fields.0.is_empty() {
         match fields.byte()? {
             entry_type::SAME_NAMES => {}

@@ -123,16 +123,14 @@ fn an_ordered_queue_is_taken_until_its_messages_are_acknowledged_or_free() {
     assert_eq!(queue.next_ordered("a", 1), OrderedPopDecision::Again(again));
     let change = queue.lease(&[0, 1, 2], 3, (1, INVISIBLE), order("a", &[0, 0, 0]));
     queue.apply(&change.unwrap());
-    let (old, new) = (
-        PopBatchId {
-            start_offset: 0,
-            pop_time: 0,
-        },
-        PopBatchId {
-            start_offset: 0,
-            pop_time: 1,
-        },
-    );
+    let old = PopBatchId {
+        start_offset: 0,
+        pop_time: 0,
+    };
+    let new = PopBatchId {
+        start_offset: 0,
+        pop_time: 1,
+    };
     assert!(!release(&mut queue, old, 0), "only the new answer counts");
     assert!(release(&mut queue, new, 1));
     // The first message gets more time, so the queue stays taken.
@@ -417,9 +415,11 @@ impl LeaseSimulation {
     fn pop(&mut self) {
         let id = if self.below(2) == 0 { TOPIC } else { RETRY };
         let content = self.content(id);
-        let (most, filter) = (1 + self.below(MAX_BATCH), self.below(3));
+        let most = 1 + self.below(MAX_BATCH);
+        let filter = self.below(3);
         let from = self.queues[&id].next_pop_offset();
-        let (mut offsets, mut next) = (Vec::new(), from);
+        let mut offsets = Vec::new();
+        let mut next = from;
         for (offset, message) in (0..).zip(&content).skip(from as usize) {
             if offsets.len() == most {
                 break;

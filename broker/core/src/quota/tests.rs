@@ -30,7 +30,8 @@ fn a_sender_that_waits_as_it_is_told_gets_its_rate_and_one_second_more() {
         (BytesIn, 7_000_000_000, 4 << 20),
     ] {
         let topic = limiter(QuotaScope::Topic, &[(kind, rate)]);
-        let (mut now, mut sent) = (START, 0);
+        let mut now = START;
+        let mut sent = 0;
         while now < START + 100 * SECOND {
             let delay = of_topic(&topic).admit_send((size, size), Duration::MAX, || now);
             now += delay.unwrap();
@@ -112,7 +113,8 @@ fn connections_and_polls_count_until_they_end_also_after_a_change_of_the_quota()
 #[test]
 fn sends_within_the_quota_seldom_read_the_clock() {
     let topic = limiter(QuotaScope::Topic, &[(MessagesIn, 10_000)]);
-    let (mut passed, mut reads) = (0, 0);
+    let mut passed = 0;
+    let mut reads = 0;
     let mut now = || {
         reads += 1;
         START

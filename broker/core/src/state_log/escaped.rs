@@ -38,7 +38,8 @@ impl EscapedDueMessagePhyOffsets {
         let unsent = Vec::from_iter((0..batch.len()).filter(is_unsent));
         let missing = std::iter::repeat_with(|| Err(missing_outcome()));
         let outcomes = send(&unsent).into_iter().chain(missing);
-        let (mut escaped, mut result) = (self.0.lock(), Ok(()));
+        let mut escaped = self.0.lock();
+        let mut result = Ok(());
         for (at, outcome) in unsent.into_iter().zip(outcomes) {
             escaped.extend(outcome.is_ok().then_some(batch[at]));
             result = result.and(outcome);

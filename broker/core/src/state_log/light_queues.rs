@@ -48,7 +48,8 @@ impl StateLog {
         &self,
         queues: &[(String, i64)],
     ) -> Result<PendingLightQueueRemoval, PutError> {
-        let (limit, mut bytes) = (MAX_REMOVED_BYTES.min(self.record_limit()), 0);
+        let limit = MAX_REMOVED_BYTES.min(self.record_limit());
+        let mut bytes = 0;
         let fitting = queues.iter().take_while(|(queue, _)| {
             bytes += queue.len() + 1;
             bytes <= limit.max(queue.len() + 1)

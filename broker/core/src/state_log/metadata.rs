@@ -159,7 +159,9 @@ impl StateLogMetadataManagers {
 /// Splits rows into lists of about `limit` bytes. There is always one, because the version of an
 /// empty table of users counts, too.
 fn chunks<T: Serialize>(rows: Vec<T>, limit: u64) -> impl Iterator<Item = Vec<T>> {
-    let (mut full, mut last, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut full = Vec::new();
+    let mut last = Vec::new();
+    let mut bytes = 0;
     for row in rows {
         let size = json_size(&row);
         if bytes > 0 && bytes + size > limit {

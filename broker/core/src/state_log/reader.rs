@@ -51,7 +51,8 @@ impl StateLog {
         let was_truncated =
             std::mem::replace(&mut inner.seen_log_truncation_count, truncations) != truncations;
         let reloads = self.must_reload.swap(false, Ordering::AcqRel) || was_truncated;
-        let (visible, end) = (self.store.confirm_offset(), self.end_offset());
+        let visible = self.store.confirm_offset();
+        let end = self.end_offset();
         let checked = self.offsets.slave_commits_checked_offset();
         self.drop_stale_commits(checked.load(Ordering::Acquire)..end);
         checked.store(end, Ordering::Release);
@@ -385,7 +386,8 @@ impl StateLog {
     /// Makes each queue end where it ended on the master. A store that began in the middle of the
     /// log cannot know this for queues whose messages have all expired.
     fn apply_queue_ends(&self, update: &MergedStateLogChanges, position: u64) {
-        let (ends, light_ends) = (&update.queue_max_offsets, &update.light_queue_max_offsets);
+        let ends = &update.queue_max_offsets;
+        let light_ends = &update.light_queue_max_offsets;
         let apply = |topic: &str, queue_id, end| {
             if topic != STATE_TOPIC {
                 let result = retry_on_shortage(|| {

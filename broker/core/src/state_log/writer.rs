@@ -222,7 +222,8 @@ impl StateLog {
     /// Copies of the log cannot ask for a snapshot when their own retention needs one, so nearly
     /// every segment gets one.
     fn is_snapshot_due(&self, inner: &StateLogInner) -> bool {
-        let (min, end) = (self.store.min_phy_offset(), self.store.appended_offset());
+        let min = self.store.min_phy_offset();
+        let end = self.store.appended_offset();
         let last = inner.snapshot_phy_range.clone().unwrap_or(min..min);
         let segment = |position: u64| position / self.store.segment_size();
         let grown = end.saturating_sub(last.end);
@@ -291,7 +292,8 @@ impl StateLog {
         rows: Vec<StateLogRow>,
     ) -> Result<u64, PutError> {
         self.prepare_append(inner)?;
-        let (mut all, mut changes) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut changes = 0;
         if let Some(metadata) = self.metadata.get() {
             let unlogged = metadata.changes_pending_state_log.to_vec();
             changes = unlogged.len();
@@ -322,7 +324,8 @@ impl StateLog {
         let size = || bodies.iter().map(Vec::len).sum();
         self.store
             .check_writable(AppendPriorityOnFullDisk::Essential, size)?;
-        let (mut extent, mut bytes) = (None::<Range<u64>>, 0);
+        let mut extent = None::<Range<u64>>;
+        let mut bytes = 0;
         for (at, body) in bodies.iter().enumerate() {
             let kind = if at + 1 == bodies.len() {
                 StateLogRecordKind::SnapshotEnd

@@ -92,7 +92,8 @@ impl SlaveActingMasterService {
             acting_master,
             ..
         } = &*self.state;
-        let (config, role) = (node.config(), node.role.current());
+        let config = node.config();
+        let role = node.role.current();
         ActingMasterDecisionInputs {
             now: node.clock.monotonic(),
             broker_id: role.broker_id,

@@ -50,7 +50,8 @@ pub(super) struct RemoteEscapeSender {
 impl RemoteEscapeSender {
     pub(super) fn new(state: &BrokerState, client: RemotingClient) -> Self {
         let config = state.node.config();
-        let (name, id) = (&config.broker_name, config.broker_id);
+        let name = &config.broker_name;
+        let id = config.broker_id;
         Self {
             admin: AdminClient::new(client, "").with_timeout(SEND_TIMEOUT),
             namesrv_client: AdminClient::new(

@@ -125,8 +125,12 @@ pub(crate) fn length(head: [u8; HEAD]) -> Result<usize, RaftPeerHandshakeError> 
 
 /// Decodes the fields: who connects, and for what. `None` if a field is missing or invalid.
 pub(crate) fn decode(mut facts: &[u8]) -> Option<(RaftHandshakeMemberInfo, RaftChannelKind)> {
-    let (mut id, mut group, mut address, mut segment_size, mut sync_flush, mut channel) =
-        (None, None, None, None, None, None);
+    let mut id = None;
+    let mut group = None;
+    let mut address = None;
+    let mut segment_size = None;
+    let mut sync_flush = None;
+    let mut channel = None;
     let number = |value: &[u8]| Some(u64::from_be_bytes(value.try_into().ok()?));
     let word = |value: &[u8]| String::from_utf8(value.to_vec()).ok();
     while let [what, length, rest @ ..] = facts {

@@ -374,7 +374,8 @@ impl DLedgerHandle {
             drop(runtime);
             driver.watchdog.end();
         })?;
-        let (watched, of) = (Arc::clone(&watchdog), Arc::downgrade(broker));
+        let watched = Arc::clone(&watchdog);
+        let of = Arc::downgrade(broker);
         let watch = runtime::thread::spawn("dledger-watch", move || {
             while !watched.ended_within(WATCH_INTERVAL)
                 && let Some(broker) = of.upgrade()
@@ -755,7 +756,8 @@ impl RaftDriver {
                 }
                 _ => self.follow(role.role, role.term, role.leader)?,
             }
-            let (own, term) = (display_name(self.id, self.id), role.term);
+            let own = display_name(self.id, self.id);
+            let term = role.term;
             match (role.role, role.leader) {
                 (RaftRole::Leading, _) => tracing::info!("{own} leads the group in term {term}"),
                 (RaftRole::Elected, _) => tracing::info!("{own} is elected in term {term}"),
@@ -855,7 +857,8 @@ impl RaftDriver {
         let Some(broker) = self.broker.upgrade() else {
             return;
         };
-        let (leadership, term) = (Leadership::of(&broker), term.max(1));
+        let leadership = Leadership::of(&broker);
+        let term = term.max(1);
         let is_undecided = broker.node.role.role() == role::ReplicaRole::Undecided;
         if role == RaftRole::Removed || is_undecided && leader.is_none() {
             return leadership.withdraw(term);

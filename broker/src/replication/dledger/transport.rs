@@ -295,7 +295,8 @@ async fn connect_loop(
     receiver: Arc<dyn RaftTransportEventHandler>,
     channel: RaftChannelKind,
 ) {
-    let (mut log_throttle, mut tried) = (LogThrottle::default(), Instant::now());
+    let mut log_throttle = LogThrottle::default();
+    let mut tried = Instant::now();
     loop {
         let connected = connect(&resolver, &tls, &address).await;
         if let Err(error) = &connected
@@ -426,7 +427,8 @@ impl InboundRaftConnections {
         {
             oldest.stop.cancel();
         }
-        let (serial, stop) = (self.last_accept_sequence, CancellationToken::new());
+        let serial = self.last_accept_sequence;
+        let stop = CancellationToken::new();
         self.awaiting_handshake.push_back(InboundRaftConnection {
             accept_sequence: serial,
             stop: stop.clone(),
@@ -559,7 +561,8 @@ async fn accept(listener: TcpListener, acceptor: Arc<RaftConnectionAcceptor>) {
             }
         };
         let caller = acceptor.inbound.lock().came();
-        let (acceptor, handler) = (Arc::clone(&acceptor), Arc::clone(&acceptor.handler));
+        let handler = Arc::clone(&acceptor.handler);
+        let acceptor = Arc::clone(&acceptor);
         let task = runtime::task::spawn(async move {
             let ended = tokio::select! {
                 () = caller.stop.cancelled() => Ok(()),
@@ -809,10 +812,8 @@ mod tests {
             refused,
         });
         let receiver: Arc<dyn RaftTransportEventHandler> = Arc::<RecordingHandler>::clone(&handler);
-        let (runtime, tls) = (
-            runtime::task::current_thread_runtime().unwrap(),
-            TlsContext::disabled(),
-        );
+        let runtime = runtime::task::current_thread_runtime().unwrap();
+        let tls = TlsContext::disabled();
         let transport =
             RaftPeerTransport::start(&runtime, identity(id), listener, receiver, tls).unwrap();
         let stop = CancellationToken::new();
@@ -976,7 +977,8 @@ mod tests {
     #[test]
     fn a_newer_connection_takes_the_place_of_the_older_and_nobody_is_lost() {
         let one = member(1, None, None).knows(&[2]);
-        let (mut older, mut newer) = (open(&one), open(&one));
+        let mut older = open(&one);
+        let mut newer = open(&one);
         greet(&mut older, 2, RaftChannelKind::Words);
         assert_eq!(one.next(), RecordedEvent::Greeted(2));
         say(&mut older, &word(2, 1));
@@ -1008,7 +1010,8 @@ mod tests {
     #[test]
     fn a_connection_that_greets_late_does_not_take_the_place_of_a_newer_one() {
         let one = member(1, None, None).knows(&[2]);
-        let (mut older, mut newer) = (open(&one), open(&one));
+        let mut older = open(&one);
+        let mut newer = open(&one);
         greet(&mut newer, 2, RaftChannelKind::Words);
         assert_eq!(one.next(), RecordedEvent::Greeted(2));
         greet(&mut older, 2, RaftChannelKind::Words);

@@ -237,7 +237,8 @@ pub(super) async fn become_master(node: &HaContext, is_sync: bool, lost: bool) {
         {
             match is_volume_lost(config, empty) {
                 Ok(volume_lost) => {
-                    let (client, slave) = (&node.client, (address.as_str(), info));
+                    let client = &node.client;
+                    let slave = (address.as_str(), info);
                     match metadata_sync::recover_metadata(broker, client, slave, volume_lost).await
                     {
                         Ok(()) => tables = true,
@@ -374,7 +375,8 @@ async fn poll_slaves(node: &HaContext) -> MasterCatchUpSlavePollResults {
         // Name servers return addresses for clients, which may be unreachable from here.
         let for_brokers = node.broker.replicas.address_for_brokers(&address);
         let address = for_brokers.unwrap_or(address);
-        let (broker, client) = (Arc::clone(&node.broker), node.client.clone());
+        let broker = Arc::clone(&node.broker);
+        let client = node.client.clone();
         runtime::task::spawn_in(&mut asked, async move {
             let response = divergence::compare_with_slave(&broker, &client, &address).await;
             (address, response)

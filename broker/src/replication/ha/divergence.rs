@@ -125,7 +125,8 @@ async fn last_same(
     other: &PeerCommitLogChecksumClient<'_>,
     ranges: &[(u64, u64)],
 ) -> Result<Option<usize>, ReplicationError> {
-    let (mut low, mut high) = (0, ranges.len());
+    let mut low = 0;
+    let mut high = ranges.len();
     while low < high {
         let middle = (low + high) / 2;
         if same(store, other, ranges[middle]).await? {
@@ -155,7 +156,8 @@ async fn same(
 async fn is_zero(store: &Arc<MessageStore>, from: u64, to: u64) -> Result<bool, ReplicationError> {
     let store = Arc::clone(store);
     spawn_blocking(move || {
-        let (mut at, mut bytes) = (from, Vec::new());
+        let mut at = from;
+        let mut bytes = Vec::new();
         while at < to {
             bytes.clear();
             match store.read_range(at, (to - at) as usize, &mut bytes)? {
@@ -214,7 +216,8 @@ async fn has_diverged(
     if is_empty(store) || info.is_empty() {
         return Ok(false);
     }
-    let (remote, local) = (info.segment_size, store.segment_size());
+    let remote = info.segment_size;
+    let local = store.segment_size();
     if remote != local {
         return Err(ReplicationError::RaftPeerSegmentSizeMismatch {
             address: address.to_owned(),

@@ -100,7 +100,8 @@ impl ControllerAssignedRoleRunner<'_> {
 
     /// Returns when this member is not the master of the epoch any more.
     async fn lead(&mut self, epoch: u64) -> Option<()> {
-        let (node, failover) = (self.ha_context, self.failover);
+        let node = self.ha_context;
+        let failover = self.failover;
         let broker = &node.broker;
         let wants_successor = || failover.member().successor().is_some();
         match self.begin_epoch(epoch).await {
@@ -230,7 +231,8 @@ impl ControllerAssignedRoleRunner<'_> {
     /// slave that does not get it leaves the in-sync set first, so this member may be elected
     /// again.
     async fn hand_over(&mut self, epoch: u64) -> Option<()> {
-        let (broker, failover) = (&self.ha_context.broker, self.failover);
+        let broker = &self.ha_context.broker;
+        let failover = self.failover;
         let successor = {
             let member = failover.member();
             member
@@ -275,13 +277,16 @@ impl ControllerAssignedRoleRunner<'_> {
 
     /// Copies the master's log, and connects again whenever that ends.
     async fn follow(&mut self, epoch: u64, master: &ReplicaAddresses) -> Option<()> {
-        let (node, failover) = (self.ha_context, self.failover);
+        let node = self.ha_context;
+        let failover = self.failover;
         let ha_client = &node.broker.ha_client;
         ha_client.set_disconnected("a new master was elected".to_owned());
-        let (mut retry, mut since) = (FIRST_RETRY, Instant::now());
+        let mut retry = FIRST_RETRY;
+        let mut since = Instant::now();
         let mut log_throttle = LogThrottle::default();
         loop {
-            let (had, begun) = (node.broker.store.appended_offset(), Instant::now());
+            let had = node.broker.store.appended_offset();
+            let begun = Instant::now();
             let ended = self.follow_once(epoch, master).await;
             let has_worked = ha_client.status().connected
                 && (node.broker.store.appended_offset() > had || begun.elapsed() > LAST_RETRY);
@@ -318,8 +323,10 @@ impl ControllerAssignedRoleRunner<'_> {
         epoch: u64,
         master: &ReplicaAddresses,
     ) -> Option<ReplicationError> {
-        let (node, failover) = (self.ha_context, self.failover);
-        let (broker, address) = (&node.broker, &master.for_brokers);
+        let node = self.ha_context;
+        let failover = self.failover;
+        let broker = &node.broker;
+        let address = &master.for_brokers;
         let info = peer::fetch_elected_master_info(&node.client, address, epoch);
         let info = match self.unless_reassigned(info).await? {
             Ok(info) => info,
@@ -353,7 +360,8 @@ impl ControllerAssignedRoleRunner<'_> {
         address: &str,
         info: &PeerBrokerReplicationInfo,
     ) -> Result<(), ReplicationError> {
-        let (node, failover) = (self.ha_context, self.failover);
+        let node = self.ha_context;
+        let failover = self.failover;
         let broker = &node.broker;
         slave::check_identity(node, address, info)?;
         failover
@@ -364,7 +372,8 @@ impl ControllerAssignedRoleRunner<'_> {
         slave::wait_persisted(node).await?;
         broker.store.hold_confirm();
         self.with_store(MessageStore::follow_log).await?;
-        let (min, end) = (broker.store.min_phy_offset(), broker.store.written_offset());
+        let min = broker.store.min_phy_offset();
+        let end = broker.store.written_offset();
         let common = failover
             .member()
             .common_end(end, &info.epochs, info.written_offset);

@@ -117,7 +117,8 @@ pub(super) async fn accept(node: &HaContext, listener: TcpListener) {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => {
-                    let (node, peer) = (node.clone(), canonical(peer));
+                    let node = node.clone();
+                    let peer = canonical(peer);
                     let Ok(slot) = slaves.make_room() else {
                         tracing::warn!(%peer, "too many slaves");
                         continue;
@@ -144,12 +145,14 @@ pub(super) async fn accept(node: &HaContext, listener: TcpListener) {
 /// still in sync, and measures the growth of the log.
 pub(super) async fn tick_loop(node: &HaContext) {
     let HaContext { broker, ha, .. } = node;
-    let (mut from, mut since) = (broker.store.written_offset(), Instant::now());
+    let mut from = broker.store.written_offset();
+    let mut since = Instant::now();
     loop {
         let idle = broker.pending_send_acks.waiting() == 0 && broker.replicas.slaves().is_empty();
         sleep(if idle { IDLE_TICK } else { TICK }).await;
         if since.elapsed() >= IDLE_TICK {
-            let (end, passed) = (broker.store.written_offset(), since.elapsed().as_secs_f64());
+            let end = broker.store.written_offset();
+            let passed = since.elapsed().as_secs_f64();
             let growth = end.saturating_sub(from) as f64 / passed;
             ha.log_growth_bytes_per_second
                 .store(growth as u64, Ordering::Relaxed);
@@ -296,7 +299,8 @@ async fn fill_from_disk(
     node: &HaContext,
     connection: &Mutex<HaConnection>,
 ) -> Result<Option<Instant>, HaSlaveDisconnectReason> {
-    let (store, config) = (Arc::clone(&node.broker.store), node.broker.node.config());
+    let store = Arc::clone(&node.broker.store);
+    let config = node.broker.node.config();
     let (from, mut out) = {
         let mut slave = connection.lock();
         slave.begin_output();
@@ -437,7 +441,8 @@ impl HaConnection {
     /// Handles reports of the slave. The first one says where the stream begins; each says how much
     /// the slave has.
     fn handle_reports(&mut self, bytes: &[u8]) -> Result<(), HaSlaveDisconnectReason> {
-        let (mut first, mut last) = (None, None);
+        let mut first = None;
+        let mut last = None;
         self.reports.feed(bytes, |report| {
             first.get_or_insert(report);
             last = Some(report);
@@ -497,7 +502,8 @@ impl HaConnection {
         failover: &ControllerModeFailoverService,
         bytes: &[u8],
     ) -> Result<(), HaSlaveDisconnectReason> {
-        let (mut position, mut echo) = (None, None);
+        let mut position = None;
+        let mut echo = None;
         self.reports
             .feed(bytes, |report| match u64::try_from(report) {
                 _ if self.partial_handshake_values.len() < ReplicaHandshake::REPORTS => {
@@ -518,7 +524,8 @@ impl HaConnection {
             return Ok(());
         };
         let broker = &self.ha_context.broker;
-        let (written, now) = (broker.store.written_offset(), failover.now());
+        let written = broker.store.written_offset();
+        let now = failover.now();
         let position = position.unwrap_or_else(|| replica.acked_offset.load(Ordering::Relaxed));
         if position > self.next_phy_offset || echo.is_some_and(|sent_at| sent_at > now) {
             return Err(HaSlaveDisconnectReason::ReportAheadOfStream);
@@ -631,11 +638,10 @@ impl HaConnection {
             return Ok(false);
         }
         self.begin_output();
-        let (broker, mut out) = (
-            &self.ha_context.broker,
-            std::mem::take(&mut self.send_buffer),
-        );
-        let (from, batch) = (self.next_phy_offset, batch_size(&broker.node.config()));
+        let broker = &self.ha_context.broker;
+        let mut out = std::mem::take(&mut self.send_buffer);
+        let from = self.next_phy_offset;
+        let batch = batch_size(&broker.node.config());
         let next = chunks(&broker.store, from, batch, WRITE_FROM_MEMORY, &mut out)?;
         self.end_output(out, next).map(|()| true)
     }

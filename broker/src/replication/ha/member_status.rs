@@ -12,7 +12,8 @@ use super::ReplicaNotReadyReason;
 pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatus> {
     let election = broker.controller_mode_state.get()?;
     let controller_error = election.controller_error(broker.node.clock.monotonic());
-    let (role, ha_client) = (broker.node.role.role(), broker.ha_client.status());
+    let role = broker.node.role.role();
+    let ha_client = broker.ha_client.status();
     let member = election.replica();
     let report = member.last_report().clone();
     let has_controller = controller_error.is_none();
@@ -53,10 +54,8 @@ pub(super) fn ready(status: ReplicaFailoverStatus) -> Result<(), ReplicaNotReady
 
 /// The body of the response to GET_BROKER_EPOCH_CACHE (upstream `EpochEntryCache`).
 pub(crate) fn epoch_cache(broker: &BrokerState) -> Option<Value> {
-    let (config, end) = (
-        &broker.node.settings.raw_config,
-        broker.store.written_offset(),
-    );
+    let config = &broker.node.settings.raw_config;
+    let end = broker.store.written_offset();
     let member = broker.controller_mode_state.get()?.replica();
     let last = member.epochs().epoch_at(end);
     let entries = member.epochs().ranges(end).map(|(entry, end)| {

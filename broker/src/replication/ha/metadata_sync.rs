@@ -137,7 +137,8 @@ pub(crate) fn request_release(broker: &BrokerState, file: Range<u64>) -> bool {
     if broker.node.is_master() {
         return false;
     }
-    let (store, state) = (&broker.store, &broker.metadata_sync);
+    let store = &broker.store;
+    let state = &broker.metadata_sync;
     let largest_append = || store.config().max_message_size + super::slave::READ_BUFFER_BYTES;
     let room = store.check_writable(AppendPriorityOnFullDisk::Essential, largest_append);
     let is_released = file.end <= state.deletable_below_phy_offset.swap(0, Ordering::AcqRel);
@@ -153,7 +154,8 @@ pub(crate) fn request_release(broker: &BrokerState, file: Range<u64>) -> bool {
 
 /// Sends these requests, also for a member that has no role yet because it cannot copy anything.
 async fn send_release_requests(broker: &BrokerState) {
-    let (state, client) = (&broker.metadata_sync, broker.node.client());
+    let state = &broker.metadata_sync;
+    let client = broker.node.client();
     loop {
         tokio::time::sleep(RELEASE_INTERVAL).await;
         let blocked = state.retention_blocked_range.lock().clone();
@@ -481,7 +483,8 @@ impl SlaveSynchronizer {
     ) {
         let metadata = &self.broker.metadata;
         if let Some(table) = topics {
-            let (version, topics) = (table.data_version, table.topic_config_table);
+            let version = table.data_version;
+            let topics = table.topic_config_table;
             metadata.topics.sync_from_master(version, topics);
         }
         if let Some(groups) = groups {
@@ -553,7 +556,8 @@ impl SlaveSynchronizer {
         tables: bool,
     ) -> Result<(), MetadataSyncError> {
         let broker = Arc::clone(&self.broker);
-        let (mut topics, mut groups) = (None, None);
+        let mut topics = None;
+        let mut groups = None;
         if tables {
             topics = self.fetch_topics(master).await?;
             groups = self.fetch_groups(master).await?;
@@ -692,7 +696,9 @@ async fn fetch_progress(
 ) -> Vec<SlaveConsumeAndDelayProgress> {
     let mut asked = JoinSet::new();
     for slave in slaves {
-        let (broker, client, slave_address) = (Arc::clone(broker), client.clone(), slave.clone());
+        let broker = Arc::clone(broker);
+        let client = client.clone();
+        let slave_address = slave.clone();
         runtime::task::spawn_in(&mut asked, async move {
             let both = async {
                 let info = match peer::fetch_peer_info(&client, &slave_address).await {
@@ -866,7 +872,8 @@ pub(super) async fn recover_metadata(
     (slave, info): (&str, &PeerBrokerReplicationInfo),
     whole: bool,
 ) -> Result<(), MetadataSyncError> {
-    let (log, metadata) = (&broker.state_log, &broker.metadata);
+    let log = &broker.state_log;
+    let metadata = &broker.metadata;
     let offsets = offsets_of(client, slave).await?;
     let delays = delays_of(client, slave).await?;
     let modes = fetch_request_modes(client, slave).await?;
@@ -887,7 +894,8 @@ pub(super) async fn recover_metadata(
     if !log.is_attached() {
         let topics = admin(client).topic_configs(slave).await?;
         let groups = admin(client).subscription_groups(slave).await?;
-        let (version, topics) = (topics.data_version, topics.topic_config_table);
+        let version = topics.data_version;
+        let topics = topics.topic_config_table;
         metadata.topics.recover_from_slave(version, topics, whole);
         metadata.groups.recover_from_slave(groups, whole);
     }

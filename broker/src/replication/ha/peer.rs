@@ -124,7 +124,8 @@ impl PeerBrokerReplicationInfo {
             .controller_mode_state
             .get()
             .map(|election| election.replica());
-        let (confirm_offset, written_offset) = (store.confirm_offset(), store.written_offset());
+        let confirm_offset = store.confirm_offset();
+        let written_offset = store.written_offset();
         let master = member.filter(|member| member.leading_epoch().is_some());
         let epochs = master.map(|master| master.epochs().clone());
         Self {
@@ -348,7 +349,8 @@ pub(super) fn checksum(store: &MessageStore, mut from: u64, to: u64) -> Option<u
     if from > to || to - from > MAX_RANGE_BYTES || to > store.written_offset() {
         return None;
     }
-    let (mut hasher, mut bytes) = (crc32fast::Hasher::new(), Vec::new());
+    let mut hasher = crc32fast::Hasher::new();
+    let mut bytes = Vec::new();
     while from < to {
         bytes.clear();
         let max = (to - from).min(PIECE) as usize;
@@ -559,7 +561,8 @@ pub(crate) async fn main_address(
 
 /// The port of one address with the host of another.
 pub(super) fn at_host_of(host: &str, port: &str) -> Option<String> {
-    let ((host, _), (_, port)) = (host.rsplit_once(':')?, port.rsplit_once(':')?);
+    let (host, _) = host.rsplit_once(':')?;
+    let (_, port) = port.rsplit_once(':')?;
     Some(format!("{host}:{port}"))
 }
 

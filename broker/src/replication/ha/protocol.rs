@@ -286,7 +286,8 @@ mod tests {
         let whole: Vec<u8> = reports.iter().flat_map(|r| r.to_be_bytes()).collect();
         for first in 0..=whole.len() {
             for second in first..=whole.len() {
-                let (mut reader, mut seen) = (SlaveOffsetReportReader::default(), Vec::new());
+                let mut reader = SlaveOffsetReportReader::default();
+                let mut seen = Vec::new();
                 for part in [&whole[..first], &whole[first..second], &whole[second..]] {
                     reader.feed(part, |report| seen.push(report));
                 }

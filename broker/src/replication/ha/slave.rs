@@ -452,7 +452,8 @@ pub(super) async fn align(
     info: &PeerBrokerReplicationInfo,
 ) -> Result<(), ReplicationError> {
     let store = &node.broker.store;
-    let (min, end) = (store.min_phy_offset(), store.written_offset());
+    let min = store.min_phy_offset();
+    let end = store.written_offset();
     if min == end {
         return begin_at(store, info.min_phy_offset).await;
     }
@@ -543,7 +544,8 @@ async fn cut_log(node: &HaContext, at: u64) -> Result<(), ReplicationError> {
     }
     let store = Arc::clone(&node.broker.store);
     peer::LocalOffsetsOfEscapedMessages::forget(&node.broker);
-    let (bytes, is_emptied) = (store.written_offset() - at, at == store.min_phy_offset());
+    let bytes = store.written_offset() - at;
+    let is_emptied = at == store.min_phy_offset();
     if is_emptied && !node.broker.node.config().namesrv_addr.is_empty() {
         node.broker.metadata_sync.set_filling(true);
     }
@@ -617,7 +619,8 @@ pub(super) async fn copy(
         }
     };
     stream.write_all(&start.report()).await?;
-    let (mut heard_at, mut wrote_at) = (Instant::now(), Instant::now());
+    let mut heard_at = Instant::now();
+    let mut wrote_at = Instant::now();
     let mut copier = HaStreamAppender::new(node);
     let member = match (node.failover(), start) {
         (Some(failover), HaStreamStartPosition::Member(own)) => Some((failover, own.master_epoch)),
@@ -634,7 +637,8 @@ pub(super) async fn copy(
         }
         let behind = reported < store.appended_offset();
         let moved = node.ha.growth_notifier.moved_unless(|| has() > reported);
-        let (mut say, mut echo) = (None, None);
+        let mut say = None;
+        let mut echo = None;
         tokio::select! {
             read = stream.read(&mut input) => match read {
                 Ok(0) => return Ok(()),

@@ -69,7 +69,8 @@ impl TransactionCheckService {
     fn send_open(&self, others: &dyn EscapeBridge) -> Result<(), EscapeError> {
         let table = &self.state.half_messages;
         let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
-        let (mut from, mut result) = (0, Ok(()));
+        let mut from = 0;
+        let mut result = Ok(());
         while !self.is_stopped() {
             let offsets = table.open(from, end, BATCH_MESSAGES);
             let Some(last) = offsets.last() else { break };

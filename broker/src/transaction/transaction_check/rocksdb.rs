@@ -32,7 +32,8 @@ fn finished_position(op: &[u8]) -> Option<u64> {
 impl TransactionCheckService {
     /// Returns false if this has to be repeated.
     pub(super) fn take_over_from_rocksdb(&self) -> bool {
-        let (store, offsets) = (&self.state.store, &self.state.metadata.offsets);
+        let store = &self.state.store;
+        let offsets = &self.state.metadata.offsets;
         let end = store.max_offset(ROCKSDB_TRANS_HALF_TOPIC, 0);
         let from = offsets.query(GROUP, ROCKSDB_TRANS_HALF_TOPIC, 0);
         let from = from.unwrap_or(0);

@@ -193,7 +193,8 @@ struct RaftFramePositionsInSegment {
 /// and sets the start position of an empty log.
 pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionPointFile, StoreError> {
     let file = RaftCompactionPointFile::open(log.dir())?;
-    let (compacted, position) = (file.last_compacted, file.first_retained_phy_offset);
+    let compacted = file.last_compacted;
+    let position = file.first_retained_phy_offset;
     let bases: Vec<u64> = log.all().iter().map(|s| s.base_offset).collect();
     let mut begins = Vec::new();
     for base in bases {
@@ -277,10 +278,8 @@ impl RaftFramePositionIndex {
             });
         }
         for i in 1..inner.segments.len() {
-            let (before, after) = (
-                inner.segments[i - 1].first_entry.index,
-                inner.segments[i].first_entry.index,
-            );
+            let before = inner.segments[i - 1].first_entry.index;
+            let after = inner.segments[i].first_entry.index;
             if after <= before {
                 return Err(StoreError::Damaged(format!(
                     "log file {} starts with entry {after}, but the previous file starts with {before}",

@@ -46,7 +46,8 @@ impl CommitLogTailCacheChunk {
         if from < self.first_valid_offset || from >= to {
             return &[];
         }
-        let (at, len) = ((from - self.base_offset) as usize, (to - from) as usize);
+        let at = (from - self.base_offset) as usize;
+        let len = (to - from) as usize;
         self.bytes.reads(at..at + len);
         // SAFETY: at + len <= published <= CHUNK; published bytes do not change any more.
         unsafe { std::slice::from_raw_parts(self.bytes.as_ptr().add(at), len) }

@@ -200,10 +200,9 @@ impl ConsumeQueueStore {
                 let base = at - at % self.file_size;
                 let to = end.min(((base + self.file_size) / UNIT as u64) as i64);
                 work.encode_buffer.clear();
-                let (from, to) = (
-                    (inner.written_until_queue_offset - inner.cached_tail_start_offset) as usize,
-                    (to - inner.cached_tail_start_offset) as usize,
-                );
+                let from =
+                    (inner.written_until_queue_offset - inner.cached_tail_start_offset) as usize;
+                let to = (to - inner.cached_tail_start_offset) as usize;
                 for unit in inner.cached_tail_units.range(from..to) {
                     work.encode_buffer.extend_from_slice(&unit.encode());
                 }
@@ -389,7 +388,8 @@ impl ConsumeQueueStore {
         self.light_queue_index
             .truncate_to(position, self.log.min_offset())?;
         for queue in self.load_all()? {
-            let (first, max) = (queue.min_offset(), queue.max_offset());
+            let first = queue.min_offset();
+            let max = queue.max_offset();
             let end = partition(first, max, |i| {
                 let found = self.record_from(&queue, i);
                 found.map(|found| found.is_none_or(|(_, u)| u.end() <= position))

@@ -89,7 +89,8 @@ struct LightQueueStateAndHandle {
 
 impl LightQueueStateAndHandle {
     fn info(&self) -> LightQueueOffsetSummary {
-        let (head, handle) = (&self.state, self.handle.as_ref());
+        let head = &self.state;
+        let handle = self.handle.as_ref();
         LightQueueOffsetSummary {
             min_offset: head.min_offset,
             max_offset: head.max_offset,
@@ -117,7 +118,8 @@ impl LightQueueStateTable {
             self.queues_by_name.remove(queue);
         }
         if exists != existed {
-            let (parent, step) = (split(queue).0, if exists { 1 } else { -1 });
+            let parent = split(queue).0;
+            let step = if exists { 1 } else { -1 };
             self.queue_count = self.queue_count.saturating_add_signed(step);
             match self.queue_count_by_parent_topic.get_mut(parent) {
                 Some(1) if existed => drop(self.queue_count_by_parent_topic.remove(parent)),
@@ -246,7 +248,8 @@ impl LightQueueIndex {
         cursor: usize,
         limit: usize,
     ) -> (Vec<(String, LightQueueOffsetSummary)>, Option<usize>) {
-        let (heads, mut page) = (self.queue_states.lock(), Vec::new());
+        let heads = self.queue_states.lock();
+        let mut page = Vec::new();
         let next = heads
             .queues_by_name
             .visit_page(parent, cursor, limit, |queue, row| {
@@ -473,7 +476,8 @@ impl LightQueueIndex {
         };
         let end = max.min(offset.saturating_add(count.min(MAX_UNITS_PER_READ) as i64));
         let start = out.len();
-        let (mut from, mut links) = (max, links);
+        let mut from = max;
+        let mut links = links;
         for target in (offset..end).rev() {
             let (order, unit) = seek(&read, queue, (from, &links), target).inspect_err(|_| {
                 out.truncate(start);

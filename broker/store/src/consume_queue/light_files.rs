@@ -60,7 +60,8 @@ impl ConsumeQueueStore {
             };
             return self.push(&queue, max - 1, expired);
         }
-        let (mut offset, mut units) = (min, Vec::new());
+        let mut offset = min;
+        let mut units = Vec::new();
         loop {
             let read = self
                 .light_queue_index

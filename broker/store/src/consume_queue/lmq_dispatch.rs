@@ -63,7 +63,8 @@ impl RecordLmqDispatchPlan {
             }
             start = end + 1;
         }
-        let (mut found, mut new) = (SmallVec::new(), 0);
+        let mut found = SmallVec::new();
+        let mut new = 0;
         for (name_index, name) in
             light_queues(&names).filter(|(_, name)| queues.light_queue_index.owns(name))
         {

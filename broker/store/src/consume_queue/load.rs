@@ -260,7 +260,8 @@ impl ConsumeQueueStore {
             .map_or(0, |unit| unit.phy_offset as u64);
         // Collect offsets without gaps up to the first existing unit. If the offsets start again,
         // the topic was deleted and created again, so drop the earlier ones.
-        let (mut begin, mut units) = (first, Vec::new());
+        let mut begin = first;
+        let mut units = Vec::new();
         crate::commit_log::scan::scan(
             &self.log,
             self.log.min_offset(),

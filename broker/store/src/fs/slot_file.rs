@@ -196,7 +196,8 @@ impl DoubleBufferedFile {
         let Some(slots) = &mut self.handle else {
             return Err(io::ErrorKind::NotFound.into());
         };
-        let (at, number) = (1 - slots.newest_slot, slots.newest_slot_sequence + 1);
+        let at = 1 - slots.newest_slot;
+        let number = slots.newest_slot_sequence + 1;
         let place = (at * slots.slot_len) as u64;
         slots.file.write_all_at(&encode(number, content), place)?;
         slots.file.sync_data()?;
@@ -244,7 +245,8 @@ mod tests {
         file.save(b"third").unwrap();
         let after = fs::read(&path).unwrap();
         let changed = (0..SLOT).filter(|at| before[*at] != after[*at]);
-        let (mut old, mut new) = (0, 0);
+        let mut old = 0;
+        let mut new = 0;
         for cut in changed.chain([SLOT]) {
             // The first part of the new content, followed by the rest of the old one.
             let torn = [&after[..cut], &before[cut..]].concat();

@@ -35,9 +35,12 @@ fn write_log(
     steps: &[[u8; STEP]],
     header: fn(&RaftFrameHeader) -> [u8; FRAME_HEADER],
 ) -> Vec<u8> {
-    let (mut log, mut index, mut term) = (Vec::new(), 0u64, 1);
+    let mut log = Vec::new();
+    let mut index = 0u64;
+    let mut term = 1;
     for &[length, change, ref value @ ..] in steps {
-        let (message, value) = (vec![1; 4 * usize::from(length)], u64::from_be_bytes(*value));
+        let message = vec![1; 4 * usize::from(length)];
+        let value = u64::from_be_bytes(*value);
         let frame_len = FRAME_HEADER + encoded_record(0, 0, &message).len();
         let rest = SEGMENT - log.len() as u64 % SEGMENT;
         if frame_len as u64 + END_FILE_MIN_BLANK > rest {
@@ -53,7 +56,8 @@ fn write_log(
             kind: RaftFrameHeader::RECORDS,
             crc: 0,
         };
-        let (at, byte) = ((value >> 8) as usize, value as u8);
+        let at = (value >> 8) as usize;
+        let byte = value as u8;
         let body_at = at % body.len();
         match change {
             1 => frame.index = value,
@@ -90,11 +94,13 @@ pub fn raft_log(bytes: &[u8]) {
         return;
     };
     let root = temp_dir();
-    let (dir, restored) = (root.path().join("log"), root.path().join("restored"));
+    let dir = root.path().join("log");
+    let restored = root.path().join("restored");
     let mut log = write_log(&dir, steps, RaftFrameHeader::header);
     if let Some((compacted, table)) = rest.split_first_chunk::<24>() {
         let [index, term, position] = [0, 1, 2].map(|n| compacted.as_chunks::<8>().0[n]);
-        let (index, term) = (u64::from_be_bytes(index), u64::from_be_bytes(term));
+        let index = u64::from_be_bytes(index);
+        let term = u64::from_be_bytes(term);
         write(&dir.join(format!("{}.frames", file_name(0))), table);
         let entry = RaftEntryId { index, term };
         let written = frame::write_compacted_mark(&dir, entry, u64::from_be_bytes(position));
@@ -150,7 +156,8 @@ pub fn java_dledger(bytes: &[u8]) {
         return;
     };
     let root = temp_dir();
-    let (from, to) = (root.path().join("java"), root.path().join("converted"));
+    let from = root.path().join("java");
+    let to = root.path().join("converted");
     write_log(&from.join("dledger-n0/data"), steps, java_header);
     write(&from.join("dledger-n0/checkpoint"), checkpoint);
     let store = JavaDLedgerStore::open(JavaDLedgerPaths::new(&from, "n0"));

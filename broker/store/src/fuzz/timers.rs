@@ -94,7 +94,8 @@ mod tests {
         fn any_apache_timers(head in vec(field(), 11), units in vec((1..8u32, vec(field(), 4)), 0..6)) {
             let mut bytes = head.concat();
             for (magic, fields) in units {
-                let (size, magic) = (52u32.to_be_bytes(), magic.to_be_bytes());
+                let size = 52u32.to_be_bytes();
+                let magic = magic.to_be_bytes();
                 bytes.extend([&size[..], &[0; 8], &magic, &fields.concat(), &[0; 4]].concat());
             }
             super::apache_timers(&bytes);

@@ -139,7 +139,8 @@ impl CrashRecoveryCheckpoint {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             Err(e) => Err(StoreError::io("read", root.join(name), e)),
         };
-        let (checkpoint, offsets) = (read("checkpoint")?, read("offsets")?);
+        let checkpoint = read("checkpoint")?;
+        let offsets = read("offsets")?;
         let checkpoint = checkpoint.first_chunk().map(StoreCheckpoint::decode);
         let offsets = offsets.first_chunk().and_then(Self::decode);
         Ok(match offsets {

@@ -18,7 +18,8 @@ pub(super) fn catch_up(
     position: u64,
     is_foreign: bool,
 ) -> Result<(), StoreError> {
-    let (light, min) = (&queues.light_queue_index, log.min_offset());
+    let light = &queues.light_queue_index;
+    let min = log.min_offset();
     let has_own_files = !queues.light_queues_with_files().is_empty();
     // Apache's broker can also have them in RocksDB.
     let may_exist = light.has_files() || has_own_files || is_foreign && config.enable_lmq;

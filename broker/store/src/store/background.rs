@@ -54,7 +54,8 @@ impl MessageStore {
         }
         *self.since_last_flush.lock() = Stopwatch::start();
         loop {
-            let (written, flushed) = (self.written_offset(), self.flushed_offset());
+            let written = self.written_offset();
+            let flushed = self.flushed_offset();
             if written <= flushed || self.has_fatal_error.load(Ordering::Acquire) {
                 return;
             }

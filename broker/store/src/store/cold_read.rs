@@ -99,7 +99,8 @@ impl ColdReadBuffer {
         unit: CqUnit,
         reach: impl FnOnce() -> u64,
     ) -> Result<Option<&[u8]>, ReadError> {
-        let (position, size) = (unit.phy_offset as u64, unit.size as usize);
+        let position = unit.phy_offset as u64;
+        let size = unit.size as usize;
         if position < log.min_offset() || size > log.segment_size() as usize {
             return Ok(None);
         }
@@ -138,9 +139,11 @@ pub(crate) fn coalesced_end(
     mut count: u32,
     mut bytes: usize,
 ) -> u64 {
-    let (mut begin, mut end) = (None, 0);
+    let mut begin = None;
+    let mut end = 0;
     for unit in units.iter().filter(|unit| wanted(unit)) {
-        let (position, size) = (unit.phy_offset as u64, unit.size as usize);
+        let position = unit.phy_offset as u64;
+        let size = unit.size as usize;
         let next = position + size as u64;
         let begin = *begin.get_or_insert(position);
         let is_close = end == 0 || position >= end && position - end <= MAX_GAP;

@@ -192,7 +192,8 @@ impl MessageStore {
         mut visit: impl FnMut(i64, &CqUnit, Option<(&str, bool)>) -> bool,
     ) -> Result<i64, StoreError> {
         let mut next = from.max(queue.min_offset());
-        let (mut units, mut bytes) = (Vec::new(), Vec::new());
+        let mut units = Vec::new();
+        let mut bytes = Vec::new();
         while next < queue.max_offset() {
             if stopped.load(Ordering::Relaxed) {
                 return Err(NotWritableReason::Shutdown.into());
@@ -211,7 +212,9 @@ impl MessageStore {
             }
             let mut rest = units.as_slice();
             while !rest.is_empty() {
-                let (mut places, mut sum, mut count) = (SmallVec::<[_; 64]>::new(), 0, 0);
+                let mut places = SmallVec::<[_; 64]>::new();
+                let mut sum = 0;
+                let mut count = 0;
                 for unit in rest {
                     if !unit.is_filler() && unit.is_written() {
                         let size = unit.size.unsigned_abs();

@@ -190,7 +190,8 @@ impl MessageStore {
         if !matches!(filter, MessageFilter::Properties(_)) {
             return filter.matches_tags_code(arrival.tags_code);
         }
-        let (from, size) = (arrival.phy_offset, arrival.size as usize);
+        let from = arrival.phy_offset;
+        let size = arrival.size as usize;
         let mut wanted = None;
         let mut parts = Vec::new();
         let found = self
@@ -312,7 +313,8 @@ impl MessageStore {
         let mut scanned = 0;
         // If a log file is deleted or missing, all units that point into it are skipped.
         let mut removed_below = 0;
-        let (mut first_phy, mut last_phy) = (u64::MAX, 0);
+        let mut first_phy = u64::MAX;
+        let mut last_phy = 0;
         'scan: while scanned < max_units && next < max {
             units.clear();
             let want = step.min(max_units - scanned).min((max - next) as usize);

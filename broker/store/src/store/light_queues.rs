@@ -185,7 +185,8 @@ impl MessageStore {
     /// Runs `change` while no record is appended or enters a queue.
     fn change_light_queues(&self, change: impl FnOnce()) -> Result<(), StoreError> {
         {
-            let (_writer, _append) = (self.writer.lock(), self.append_state.lock());
+            let _writer = self.writer.lock();
+            let _append = self.append_state.lock();
             change();
         }
         // While we held the lock, other threads left their records for us to write.

@@ -183,7 +183,8 @@ impl RecoveredStoreComponents {
             started_since_os_boot: began_in_this_boot(config),
         };
         let index = if config.message_index_enable {
-            let (slots, max) = (config.max_hash_slot_num, config.max_index_num);
+            let slots = config.max_hash_slot_num;
+            let max = config.max_index_num;
             Some(IndexService::open(
                 index_dir(&root),
                 slots,

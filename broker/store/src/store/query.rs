@@ -53,12 +53,14 @@ impl MessageStore {
         places: &[(u64, u32)],
         out: &mut Vec<u8>,
     ) -> Result<Vec<Option<Range<usize>>>, ReadError> {
-        let (min, confirm) = (self.min_phy_offset(), self.confirm_offset());
+        let min = self.min_phy_offset();
+        let confirm = self.confirm_offset();
         let segment = |at: u64| at / self.log.segment_size();
         let mut found = Vec::with_capacity(places.len());
         let mut rest = places;
         while let Some(&(first, _)) = rest.first() {
-            let (mut end, mut count) = (first, 0);
+            let mut end = first;
+            let mut count = 0;
             for &(at, size) in rest {
                 let close = (first..=end + MAX_GAP).contains(&at);
                 if count > 0 && !(close && segment(at) == segment(first)) {
@@ -260,7 +262,8 @@ impl MessageStore {
             StoredRecord::parse(record, false)
                 .is_some_and(|r| r.topic == topic && (begin..=end).contains(&r.store_timestamp))
         };
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         for phy_offset in found {
             let Some(record) = self.record_at_known(phy_offset)?.filter(wanted) else {
                 continue;
@@ -337,7 +340,8 @@ impl MessageStore {
         let Some(queue) = self.try_find_queue(topic, queue_id)? else {
             return Ok(0);
         };
-        let (min, max) = (queue.min_offset(), queue.max_offset());
+        let min = queue.min_offset();
+        let max = queue.max_offset();
         if max <= min {
             return Ok(0);
         }

@@ -282,7 +282,8 @@ impl MessageStore {
     ///
     /// If the log cannot be read.
     pub fn last_record_end(&self) -> Result<u64, StoreError> {
-        let (confirm, written) = (self.confirm_offset(), self.written_offset());
+        let confirm = self.confirm_offset();
+        let written = self.written_offset();
         Ok(match self.record_ranges(confirm, written)?.last() {
             None => confirm,
             // A blank record is complete with its padding.
@@ -343,7 +344,8 @@ impl MessageStore {
         let size = self.log.segment_size();
         let mut places = Vec::new();
         let mut at = from;
-        let (mut block, mut block_at) = (Vec::new(), from);
+        let mut block = Vec::new();
+        let mut block_at = from;
         while at + END_FILE_MIN_BLANK <= to {
             if at < block_at || at + END_FILE_MIN_BLANK > block_at + block.len() as u64 {
                 block.clear();

@@ -250,7 +250,8 @@ impl MessageStore {
                 "queues get only confirmed records"
             );
             hidden |= !arrival.in_consume_queue;
-            let (queue, offset) = (&arrival.queue, arrival.queue_offset);
+            let queue = &arrival.queue;
+            let offset = arrival.queue_offset;
             let unit = recovery::unit(arrival);
             if queue.is_light_queue && (arrival.in_consume_queue || offset == REMOVED) {
                 self.queues

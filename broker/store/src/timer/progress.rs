@@ -111,7 +111,8 @@ impl TimerDeliveryProgress {
     /// a peer that has passed it need not know the rollbacks.
     pub fn is_after(&self, other: &Self) -> bool {
         let key = |progress: &Self| {
-            let (current, rollbacks) = (progress.delivered_until(), progress.rollbacks);
+            let current = progress.delivered_until();
+            let rollbacks = progress.rollbacks;
             let former = rollbacks.latest.iter().map(|former| former.delivered_until);
             (
                 former.fold(current, Ord::max),

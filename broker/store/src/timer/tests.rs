@@ -178,7 +178,8 @@ fn a_record_is_due_once_however_it_was_described() {
     let directory = tempfile::tempdir().unwrap();
     let mut index = TimerIndex::open(directory.path().to_owned(), 0).unwrap();
     let imported = message(MINUTE, 500);
-    let (mut rolled, mut without_hash) = (imported, imported);
+    let mut rolled = imported;
+    let mut without_hash = imported;
     (rolled.kind, without_hash.topic_hash) = (TimerRecordKind::Rolled, 0);
     index.add(&[imported, rolled, without_hash]).unwrap();
     assert_eq!(

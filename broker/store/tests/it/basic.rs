@@ -202,7 +202,8 @@ fn listeners_hear_of_records_after_they_can_be_read() {
     config.spawns_background_threads = false;
     let store = open(config);
     let heard = Arc::new(Mutex::new(Vec::new()));
-    let (to, weak) = (heard.clone(), Arc::downgrade(&store));
+    let to = heard.clone();
+    let weak = Arc::downgrade(&store);
     store.on_arrival(Box::new(move |batch| {
         for arrival in batch {
             let store = weak.upgrade().unwrap();
@@ -267,8 +268,10 @@ fn external_confirm_holds_back_what_is_visible() {
 
 #[test]
 fn a_confirm_mark_inside_a_record_or_padding_ends_at_the_border_before_it() {
-    let (dir, copy_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (master, slave) = (open(small(dir.path())), open(small(copy_dir.path())));
+    let dir = tempfile::tempdir().unwrap();
+    let copy_dir = tempfile::tempdir().unwrap();
+    let master = open(small(dir.path()));
+    let slave = open(small(copy_dir.path()));
     master.require_gate();
     master.open_gate(1).unwrap();
     let body = vec![7; master.segment_size() as usize / 5];
@@ -291,7 +294,8 @@ fn a_confirm_mark_inside_a_record_or_padding_ends_at_the_border_before_it() {
         master.drive_blocking();
         wait(|| master.confirm_offset() == border);
         while slave.appended_offset() < limit {
-            let (at, mut bytes) = (slave.appended_offset(), Vec::new());
+            let at = slave.appended_offset();
+            let mut bytes = Vec::new();
             let size = (limit - at) as usize;
             master.read_range(at, size, &mut bytes).unwrap();
             slave.append_raw(at, &bytes).unwrap();

@@ -58,10 +58,8 @@ fn damage(root: &Path, rng: &mut fastrand::Rng) -> String {
 fn ask(store: &MessageStore) {
     for (topic, queues) in store.queues() {
         for queue_id in queues {
-            let (min, max) = (
-                store.min_offset(&topic, queue_id),
-                store.max_offset(&topic, queue_id),
-            );
+            let min = store.min_offset(&topic, queue_id);
+            let max = store.max_offset(&topic, queue_id);
             assert!(min <= max);
             let mut offset = min;
             for _ in 0..1_000 {

@@ -97,10 +97,8 @@ fn read_queue(store: &MessageStore, topic: &str, queue_id: i32) -> Vec<ObservedM
 fn check(store: &MessageStore, expect: &Value) {
     let mut all = BTreeMap::new();
     for queue in expect["queues"].as_array().unwrap() {
-        let (topic, queue_id) = (
-            queue["topic"].as_str().unwrap(),
-            queue["queueId"].as_i64().unwrap() as i32,
-        );
+        let topic = queue["topic"].as_str().unwrap();
+        let queue_id = queue["queueId"].as_i64().unwrap() as i32;
         assert_eq!(
             store.min_offset(topic, queue_id),
             queue["minOffset"].as_i64().unwrap(),

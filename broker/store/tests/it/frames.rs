@@ -157,8 +157,10 @@ fn copy_tree(from: &Path, to: &Path) {
 
 #[test]
 fn a_follower_holds_the_same_bytes_and_goes_on_as_leader() {
-    let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (leader, follower) = (open(framed(a.path())), open(framed(b.path())));
+    let a = tempfile::tempdir().unwrap();
+    let b = tempfile::tempdir().unwrap();
+    let leader = open(framed(a.path()));
+    let follower = open(framed(b.path()));
     lead(&leader, 1);
     fill(&leader, 100);
     commit_all(&leader);
@@ -194,8 +196,10 @@ fn a_follower_holds_the_same_bytes_and_goes_on_as_leader() {
 
 #[test]
 fn what_a_lost_leader_appended_is_rolled_back_with_its_queue_offsets() {
-    let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (old, new) = (open(framed(a.path())), open(framed(b.path())));
+    let a = tempfile::tempdir().unwrap();
+    let b = tempfile::tempdir().unwrap();
+    let old = open(framed(a.path()));
+    let new = open(framed(b.path()));
     lead(&old, 1);
     fill(&old, 60);
     copy(&old, &new);
@@ -244,7 +248,8 @@ fn padding_goes_with_the_entry_that_it_was_made_for() {
             .iter()
             .position(|f| f.index > 1 && f.phy_offset.is_multiple_of(size))
             .unwrap();
-        let (before, first) = (all[rolled - 1], all[rolled]);
+        let before = all[rolled - 1];
+        let first = all[rolled];
         assert!(before.end() < first.phy_offset, "there is padding");
         if torn {
             store.shutdown();
@@ -459,7 +464,8 @@ fn nothing_is_appended_to_a_topic_while_it_is_refused() {
 
 #[test]
 fn a_log_that_is_given_up_goes_on_where_the_leader_s_begins() {
-    let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let a = tempfile::tempdir().unwrap();
+    let b = tempfile::tempdir().unwrap();
     let leader = open(framed(a.path()));
     lead(&leader, 1);
     fill(&leader, 100);
@@ -548,7 +554,8 @@ fn a_restart_after_a_power_cut_reads_the_tail_alone() {
     }
     commit_all(&store);
     let all = frames(&store);
-    let (synced, torn) = (all[101].phy_offset, all[all.len() - 10]);
+    let synced = all[101].phy_offset;
+    let torn = all[all.len() - 10];
     let offsets = dir.path().join("offsets");
     let field = |at| i64_at(&fs::read(&offsets).unwrap(), at) as u64;
     wait(|| field(64) > torn.end());

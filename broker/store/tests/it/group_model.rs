@@ -141,7 +141,8 @@ impl ModelMember {
         let store = try_open(self.config.clone(), clock(), self.disk.clone());
         self.open = Some(store.unwrap());
         self.leads = false;
-        let (base, last) = (self.base(), self.store().last_entry().index);
+        let base = self.base();
+        let last = self.store().last_entry().index;
         self.entries.truncate((last - base) as usize);
         self.committed = self.committed.min(last).max(base);
         self.commit(self.committed);
@@ -313,7 +314,8 @@ impl ModelMember {
         // The queues are updated a little later.
         wait(|| {
             (0..QUEUES).all(|queue| {
-                let (min, max) = (store.min_offset("q", queue), store.max_offset("q", queue));
+                let min = store.min_offset("q", queue);
+                let max = store.max_offset("q", queue);
                 (max - min) as usize == self.shown(queue).count()
             })
         });
@@ -343,7 +345,8 @@ impl ModelMember {
         }
         for queue in 0..QUEUES {
             let wanted: Vec<(i64, &[u8])> = self.shown(queue).collect();
-            let (min, max) = (store.min_offset("q", queue), store.max_offset("q", queue));
+            let min = store.min_offset("q", queue);
+            let max = store.max_offset("q", queue);
             let offsets: Vec<i64> = wanted.iter().map(|w| w.0).collect();
             assert_eq!((min..max).collect::<Vec<_>>(), offsets, "queue {queue}");
             let found = bodies(store, "q", queue, min);

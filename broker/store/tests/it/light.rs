@@ -140,13 +140,13 @@ fn check(store: &MessageStore, log: &[LoggedRecord], rng: &mut Rng) {
 /// With retention, the index is the only place that knows where some queues end. So a history
 /// either has retention, or damages the index.
 fn run_history(seed: u64) {
-    let (dir, rng) = (tempfile::tempdir().unwrap(), &mut Rng::with_seed(seed));
-    let (disk, index) = (
-        Arc::new(TornDisk::default()),
-        dir.path().join("lightqueues"),
-    );
+    let dir = tempfile::tempdir().unwrap();
+    let rng = &mut Rng::with_seed(seed);
+    let disk = Arc::new(TornDisk::default());
+    let index = dir.path().join("lightqueues");
     let open = || try_open(config(dir.path()), TestClock::at(1 << 40), disk.clone()).unwrap();
-    let (mut store, mut log) = (open(), Vec::<LoggedRecord>::new());
+    let mut store = open();
+    let mut log = Vec::<LoggedRecord>::new();
     for _ in 0..60 {
         let queue = QUEUES[rng.usize(1..QUEUES.len())];
         match rng.u8(..16) {
@@ -227,7 +227,8 @@ fn light_queues_follow_the_log_through_crashes_cuts_retention_and_damage() {
 
 #[test]
 fn a_long_queue_is_read_from_any_offset_and_searched_by_time() {
-    let (dir, clock) = (tempfile::tempdir().unwrap(), TestClock::at(0));
+    let dir = tempfile::tempdir().unwrap();
+    let clock = TestClock::at(0);
     let mut config = config(dir.path());
     config.segment_size = 1 << 20;
     let store = open_at(config.clone(), clock.clone());
@@ -268,7 +269,8 @@ fn a_long_queue_is_read_from_any_offset_and_searched_by_time() {
 #[test]
 fn a_removal_waits_for_its_confirmation_and_loses_no_message_that_races_with_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, queue) = (open(config(dir.path())), QUEUES[2]);
+    let store = open(config(dir.path()));
+    let queue = QUEUES[2];
     send(&store, &[queue]);
     send(&store, &[queue]);
     assert!(matches!(remove(&store, queue, 1), Err(PutError::Busy(_))));
@@ -287,7 +289,8 @@ fn a_removal_waits_for_its_confirmation_and_loses_no_message_that_races_with_it(
 
     // A copy of the log says the same.
     let other = tempfile::tempdir().unwrap();
-    let (copy, mut bytes) = (open(config(other.path())), Vec::new());
+    let copy = open(config(other.path()));
+    let mut bytes = Vec::new();
     store.read_range(0, usize::MAX, &mut bytes).unwrap();
     copy.append_raw(0, &bytes).unwrap();
     copy.drive_blocking();
@@ -297,7 +300,8 @@ fn a_removal_waits_for_its_confirmation_and_loses_no_message_that_races_with_it(
 #[test]
 fn offsets_begin_again_only_when_a_removal_is_finished() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, queue) = (open(config(dir.path())), QUEUES[2]);
+    let store = open(config(dir.path()));
+    let queue = QUEUES[2];
     send(&store, &[queue]);
     // The master steps down before it has removed the consumer offsets.
     drop(remove(&store, queue, 1).unwrap());
@@ -325,14 +329,16 @@ fn a_start_without_the_setting_knows_where_the_queues_end() {
 fn queues_are_exported_as_files_and_taken_over_from_them() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(config(dir.path()));
-    let (expired, long) = (QUEUES[1], QUEUES[0]);
+    let expired = QUEUES[1];
+    let long = QUEUES[0];
     send(&store, &[expired]);
     send(&store, &[expired]);
     for _ in 0..300 {
         send(&store, &[long]);
     }
     delete_first_segment(&store);
-    let (ranges, min) = ([(2, 2), range(&store, long)], store.min_offset(long, 0));
+    let ranges = [(2, 2), range(&store, long)];
+    let min = store.min_offset(long, 0);
     let expected = positions(&store, long, min);
     assert!(min > 0);
     store.export_light_queues().unwrap();

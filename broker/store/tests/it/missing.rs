@@ -200,7 +200,8 @@ fn the_last_log_file_with_messages_is_missing() {
 #[test]
 fn a_log_file_that_is_put_back_is_served_again() {
     let (dir, places) = filled(Shutdown::Clean);
-    let (file, aside) = (log_file(dir.path(), 2), dir.path().join("aside"));
+    let file = log_file(dir.path(), 2);
+    let aside = dir.path().join("aside");
     fs::rename(&file, &aside).unwrap();
     let is_lost = |begin: u64, _| begin / SEGMENT == 2;
     check(dir.path(), &places, is_lost, "while the file is missing");

@@ -93,10 +93,8 @@ fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
     for queue_id in 0..4 {
         let known = queues.get(&queue_id).map_or(&[][..], |known| known);
         let wanted: Vec<&[u8]> = known.iter().map(|k| &k.body[..]).collect();
-        let (min, max) = (
-            store.min_offset("q", queue_id),
-            store.max_offset("q", queue_id),
-        );
+        let min = store.min_offset("q", queue_id);
+        let max = store.max_offset("q", queue_id);
         assert_eq!(
             max - min,
             wanted.len() as i64,
@@ -234,7 +232,9 @@ fn run(ops: Vec<StoreOp>) {
     let small = |_: &Path| config.clone();
     let mut store = open_at(small(root), clock.clone());
     let mut model: Vec<ModelMessage> = Vec::new();
-    let (mut count, mut durable, mut queues_synced) = (0u32, 0, 0);
+    let mut count = 0u32;
+    let mut durable = 0;
+    let mut queues_synced = 0;
     let mut floors = [0; 4];
     for op in ops {
         // Recovery compares timestamps, so they must differ.

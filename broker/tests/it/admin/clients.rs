@@ -7,7 +7,8 @@ use super::support::{assert_recorded_shape, consumer, producer, recorded};
 #[tokio::test]
 async fn members_learn_of_each_other_and_of_a_lost_connection() {
     let rig = TestBroker::start().await;
-    let (first, second) = (rig.client(), rig.client());
+    let first = rig.client();
+    let second = rig.client();
     let empty = first
         .call(code::GET_CONSUMER_LIST_BY_GROUP, &[("consumerGroup", "G")])
         .await;
@@ -90,7 +91,8 @@ async fn heartbeats_with_unknown_names_and_without_a_group_are_accepted() {
 #[tokio::test]
 async fn broadcasting_members_are_not_told() {
     let rig = TestBroker::start().await;
-    let (first, second) = (rig.client(), rig.client());
+    let first = rig.client();
+    let second = rig.client();
     let mut heartbeat = consumer("c1", "B", &["T"]);
     heartbeat.consumer_data_set[0].message_model = MessageModel::Broadcasting;
     first.heartbeat(&heartbeat).await;
@@ -112,7 +114,8 @@ async fn broadcasting_members_are_not_told() {
 #[tokio::test]
 async fn connections_are_listed_in_the_recorded_shapes() {
     let rig = TestBroker::start().await;
-    let (one, two) = (rig.client(), rig.client());
+    let one = rig.client();
+    let two = rig.client();
     one.heartbeat(&consumer("c1", "G", &["T", "%RETRY%G"]))
         .await;
     two.heartbeat(&producer("p1", "PG")).await;
@@ -286,7 +289,9 @@ async fn requests_in_hand_have_a_bound_of_memory() {
     let address = rig.broker.state.node.listen_address().to_string();
     let mut answers = tokio::task::JoinSet::new();
     for _ in 0..6 {
-        let (caller, address, large) = (rig.client().remoting, address.clone(), large.clone());
+        let caller = rig.client().remoting;
+        let address = address.clone();
+        let large = large.clone();
         answers.spawn(async move { caller.invoke(&address, large, TIMEOUT).await });
     }
     for _ in 0..2 {

@@ -421,9 +421,11 @@ async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
     let held = Arc::new(runtime::sync::Mutex::new(held));
     let hanging = Arc::new(AtomicUsize::new(0));
     let taken = {
-        let (held, hanging) = (held.clone(), hanging.clone());
+        let held = held.clone();
+        let hanging = hanging.clone();
         move || {
-            let (held, hanging) = (held.clone(), hanging.clone());
+            let held = held.clone();
+            let hanging = hanging.clone();
             move || {
                 hanging.fetch_add(1, Ordering::SeqCst);
                 let _ = held.lock().recv();

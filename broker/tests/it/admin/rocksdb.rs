@@ -119,7 +119,8 @@ async fn each_timer_message_is_delivered_once_unless_it_is_recalled() {
     let now = clock.now_ms() / 1_000 * 1_000;
     let rig = TestBroker::start_with(|config| config.timer_wheel_enable = false).await;
     rig.admin.create_topic("T", 1).await;
-    let (past, future) = ((now - HOUR_MS).to_string(), (now + HOUR_MS).to_string());
+    let past = (now - HOUR_MS).to_string();
+    let future = (now + HOUR_MS).to_string();
     for (key, due, more) in [
         ("delivered", &past, None),
         ("recalled", &past, None),

@@ -22,7 +22,8 @@ async fn page(
     ];
     let response = client.call(code::QUERY_MESSAGE, &fields).await;
     assert!([0, response_code::QUERY_NOT_FOUND].contains(&response.code));
-    let (mut bodies, mut last) = (Vec::new(), String::new());
+    let mut bodies = Vec::new();
+    let mut last = String::new();
     for record in records(&response.body).map(Result::unwrap) {
         let id = property(&record, "UNIQ_KEY").unwrap();
         last = format!("0@T@{kind}@{key}@{id}@{}", record.physical_offset);

@@ -241,7 +241,8 @@ fn as_killed(rig: &TestBroker) -> TempDir {
 fn copy_directory(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if from.is_dir() {
             copy_directory(&from, &to);
         } else if let Err(error) = std::fs::copy(from, to) {

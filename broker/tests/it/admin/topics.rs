@@ -380,7 +380,8 @@ async fn groups_are_created_listed_and_deleted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn topics_and_groups_are_deleted_in_lists() {
     let rig = TestBroker::start().await;
-    let (admin, metadata) = (&rig.admin, &rig.broker.state.metadata);
+    let admin = &rig.admin;
+    let metadata = &rig.broker.state.metadata;
     for name in ["A", "B", "C"] {
         admin.create_topic(name, 1).await;
         admin.create_group(name).await;

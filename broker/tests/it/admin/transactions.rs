@@ -612,7 +612,8 @@ async fn resume(admin: &RecordingClient, given_up: i64) -> RemotingCommand {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_decision_counts_for_as_long_as_its_half_message_is_in_the_log() {
     let rig = rig(often).await;
-    let (admin, state) = (&rig.admin, &rig.broker.state);
+    let admin = &rig.admin;
+    let state = &rig.broker.state;
     register_producer(admin).await;
     let checked = prepare(admin, "checked", "").await;
     admin.until_asked(code::CHECK_TRANSACTION_STATE, 2).await;

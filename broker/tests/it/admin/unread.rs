@@ -120,7 +120,8 @@ async fn lags(rig: &TestBroker, group: &str) -> [i64; 4] {
         let lag = |offsets| number(offsets, "brokerOffset") - number(offsets, "consumerOffset");
         queues.map(lag).sum()
     };
-    let (admin, fields) = (&rig.admin, [("consumerGroup", group)]);
+    let admin = &rig.admin;
+    let fields = [("consumerGroup", group)];
     let own = admin.ok_json(code::GET_CONSUME_STATS, &fields).await;
     let all = admin.ok_json(code::GET_BROKER_CONSUME_STATS, &[]).await;
     let all = all["consumeStatsList"].as_array().unwrap().iter();
@@ -141,7 +142,8 @@ async fn lags(rig: &TestBroker, group: &str) -> [i64; 4] {
 
 /// Whether `T` lists the group, and whether the group lists `T`.
 async fn is_listed_as_reader(rig: &TestBroker, group: &str) -> [bool; 2] {
-    let (admin, fields) = (&rig.admin, [("topic", "T"), ("group", group)]);
+    let admin = &rig.admin;
+    let fields = [("topic", "T"), ("group", group)];
     let groups = admin
         .ok_json(code::QUERY_TOPIC_CONSUME_BY_WHO, &fields)
         .await;
@@ -162,7 +164,9 @@ async fn statistics_metrics_and_the_operator_agree_on_what_a_group_reads() {
         Pull,
     }
     use Step::{Broadcast, Commit, Heartbeat, Leave, Pull};
-    let (none, own, other): (&[&str], &[&str], &[&str]) = (&[], &["T"], &["other"]);
+    let none: &[&str] = &[];
+    let own: &[&str] = &["T"];
+    let other: &[&str] = &["other"];
     let cases: [(&str, &[Step], i64); 17] = [
         ("uncommitted", &[Heartbeat(0, none), Pull], 10),
         ("offline", &[Commit], 7),
@@ -280,7 +284,8 @@ async fn messages_are_unread_until_a_group_has_committed_them() {
 #[tokio::test]
 async fn a_consumer_with_assigned_queues_may_restart_before_its_first_commit() {
     let rig = ten_messages().await;
-    let (member, heartbeat) = (rig.client(), consumer("c", "G", &[]));
+    let member = rig.client();
+    let heartbeat = consumer("c", "G", &[]);
     member.heartbeat(&heartbeat).await;
     member.until_pulled("G", "T", 0, 0).await;
     let fields = [("clientID", "c"), ("consumerGroup", "G")];
@@ -304,7 +309,8 @@ async fn a_queue_without_an_offset_counts_while_its_group_is_offline() {
 #[tokio::test]
 async fn a_group_that_only_broadcasts_has_no_unread_messages() {
     let rig = ten_messages().await;
-    let (member, mut heartbeat) = (rig.client(), consumer("c", "G", &["T"]));
+    let member = rig.client();
+    let mut heartbeat = consumer("c", "G", &["T"]);
     heartbeat.consumer_data_set[0].message_model = MessageModel::Broadcasting;
     member.heartbeat(&heartbeat).await;
     member.until_pulled("G", "T", 0, 0).await;
@@ -348,16 +354,14 @@ async fn a_queue_that_takes_no_more_messages_still_has_its_lag() {
 async fn messages_with_other_tags_are_no_lag_but_a_scale_in_waits_for_them() {
     let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
-    let (member, produce) = (
-        RecordingClient::of(&rig.broker),
-        async |tag: &str, count| {
-            for _ in 0..count {
-                rig.admin
-                    .produce("T", 0, "x", &format!("TAGS\u{1}{tag}\u{2}"))
-                    .await;
-            }
-        },
-    );
+    let member = RecordingClient::of(&rig.broker);
+    let produce = async |tag: &str, count| {
+        for _ in 0..count {
+            rig.admin
+                .produce("T", 0, "x", &format!("TAGS\u{1}{tag}\u{2}"))
+                .await;
+        }
+    };
     let mut heartbeat = consumer("c", "G", &["T"]);
     heartbeat.consumer_data_set[0].subscription_data_set[0].sub_string = "paid || sent".to_owned();
     member.heartbeat(&heartbeat).await;
@@ -403,7 +407,8 @@ async fn a_long_run_of_other_tags_is_no_lag_and_hides_no_wanted_message() {
     heartbeat.consumer_data_set[0].subscription_data_set[0].sub_string = "paid".to_owned();
     let fill = async |tag: &str, thousands| {
         rig.admin.create_topic("T", 1).await;
-        let (properties, mut body) = (format!("TAGS\u{1}{tag}\u{2}"), Vec::new());
+        let properties = format!("TAGS\u{1}{tag}\u{2}");
+        let mut body = Vec::new();
         let message = BatchMessage {
             flag: 0,
             body: b"x",

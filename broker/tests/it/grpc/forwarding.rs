@@ -137,10 +137,8 @@ async fn client_of(member: &Broker) -> GrpcTestClient {
 async fn a_small_send_that_waits_for_the_master_needs_memory() {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [master, follower] = group_with_topic(&directories).await;
-    let (client, pool) = (
-        client_of(&follower).await,
-        &follower.state.node.memory.requests,
-    );
+    let client = client_of(&follower).await;
+    let pool = &follower.state.node.memory.requests;
     let message = Message {
         topic: Some(Resource::named("own")),
         system_properties: Some(SystemProperties {
@@ -169,10 +167,8 @@ async fn a_small_send_that_waits_for_the_master_needs_memory() {
 async fn a_forwarded_response_waits_for_its_memory() {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [master, follower] = group_with_topic(&directories).await;
-    let (remoting, client) = (
-        accounts::client(&follower, "somebody", "secret-1"),
-        client_of(&follower).await,
-    );
+    let remoting = accounts::client(&follower, "somebody", "secret-1");
+    let client = client_of(&follower).await;
     let body = vec![7; 500_000];
     assert!(
         remoting

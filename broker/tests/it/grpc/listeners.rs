@@ -38,7 +38,8 @@ async fn each_listener_has_its_own_tls_mode() {
                     requires_tls,
                 }
             });
-        let (port, grpc_port) = (free_port(), free_port());
+        let port = free_port();
+        let grpc_port = free_port();
         let broker = start_broker(BrokerConfig {
             listen_port: port,
             grpc_server_port: grpc_port,

@@ -200,7 +200,8 @@ async fn a_simple_consumer_gets_its_lite_topics_and_a_push_consumer_buries_a_mes
         .call("ForwardMessageToDeadLetterQueue", request)
         .await;
     assert_eq!(buried.status, Some(Status::ok()));
-    let (state, queue) = (&rig.broker.state, "%LMQ%$chat$b");
+    let state = &rig.broker.state;
+    let queue = "%LMQ%$chat$b";
     assert_eq!(state.metadata.offsets.query("L", queue, 0), Some(1));
     assert_eq!(
         [queue, "%DLQ%L"].map(|name| state.store.max_offset(name, 0)),
@@ -238,7 +239,8 @@ async fn a_suspended_message_of_any_topic_keeps_its_attempt() {
 /// Returns false if an election has come in between.
 async fn consume_at_a_follower() -> bool {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (ports, mut members) = (harness::free_ports(4), Vec::new());
+    let ports = harness::free_ports(4);
+    let mut members = Vec::new();
     for (at, directory) in directories.iter().enumerate() {
         let config = BrokerConfig {
             broker_ip1: "127.0.0.1".to_owned(),
@@ -252,7 +254,8 @@ async fn consume_at_a_follower() -> bool {
         };
         members.push(harness::spawn_broker(config).await);
     }
-    let (master, follower) = (&members[0].state, &members[1].state);
+    let master = &members[0].state;
+    let follower = &members[1].state;
     create_parent_and_group(&RecordingClient::of(&members[0])).await;
     eventually("a master, and a follower with the group", async || {
         master.node.is_master() && follower.metadata.groups.find("L").is_some()
@@ -262,7 +265,8 @@ async fn consume_at_a_follower() -> bool {
         let both = [master, follower].map(|member| member.node.role.current());
         both.map(|now| (now.role, now.term))
     };
-    let (before, tasks) = (roles(), tokio::task::LocalSet::new());
+    let before = roles();
+    let tasks = tokio::task::LocalSet::new();
     let consumer = tasks.spawn_local(consume_and_take_over(ports[3]));
     let end = eventually("the end", async || {
         consumer.is_finished() || roles() != before

@@ -17,10 +17,8 @@ fn poll_for_tags(topic: &str, tags: &str) -> ReceiveMessageRequest {
 async fn a_receive_that_waits_counts_with_its_request() {
     const BYTES: usize = 20_000;
     let (rig, port) = rig(&Arc::default()).await;
-    let (pool, held) = (
-        &rig.broker.state.node.memory.long_polls,
-        &rig.broker.state.suspended_polls,
-    );
+    let pool = &rig.broker.state.node.memory.long_polls;
+    let held = &rig.broker.state.suspended_polls;
     let client = GrpcTestClient::connect(port, "client").await;
     let with_attempt = ReceiveMessageRequest {
         attempt_id: Some("a".repeat(BYTES)),

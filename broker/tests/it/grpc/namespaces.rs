@@ -239,7 +239,8 @@ async fn both_protocols_meet_in_a_namespace() {
         remoting.create_topic().await;
         // This one has no header, and names the namespace in its resources.
         let consumer = grpc_client(&broker, "").await;
-        let (group, topic) = (resource(namespace, "G"), resource(namespace, "T"));
+        let group = resource(namespace, "G");
+        let topic = resource(namespace, "T");
         let asked = QueryRouteRequest {
             topic: topic.clone(),
             endpoints: None,
@@ -339,7 +340,8 @@ async fn permissions_and_quotas_are_those_of_the_qualified_names() {
     ];
     root.grant(&at, &acl("app", &allowed)).await.unwrap();
     let app = accounts::client(&broker, "app", "secret-1");
-    let (forbidden, no_permission) = (code::FORBIDDEN, response_code::NO_PERMISSION);
+    let forbidden = code::FORBIDDEN;
+    let no_permission = response_code::NO_PERMISSION;
     for (namespace, expected, status) in [("test", 0, code::OK), ("prod", no_permission, forbidden)]
     {
         let lock = json!({"consumerGroup": "G", "clientId": "c", "mqSet": [{"topic": "T"}]});
@@ -367,7 +369,8 @@ async fn permissions_and_quotas_are_those_of_the_qualified_names() {
 
 #[apply(simulated_test!)]
 async fn a_follower_forwards_requests_in_their_namespace() {
-    let (directory, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
+    let directory = tempfile::tempdir().unwrap();
+    let ports = free_ports(2);
     let member = |id: &str| {
         spawn_broker(BrokerConfig {
             broker_ip1: "127.0.0.1".to_owned(),
@@ -379,7 +382,8 @@ async fn a_follower_forwards_requests_in_their_namespace() {
             ..separating(small_config(&directory.path().join(id)))
         })
     };
-    let (master, follower) = (member("n0").await, member("n1").await);
+    let master = member("n0").await;
+    let follower = member("n1").await;
     eventually("a master", async || master.state.node.is_master()).await;
     for client in NamespacedClient::of(&follower) {
         client.create_topic().await;
@@ -412,7 +416,8 @@ async fn routes_are_those_of_the_namespace_and_an_invalid_one_is_refused() {
     }
     let route = async |namespace: &str, topic: &str| {
         let asked = request(request_code::GET_ROUTEINFO_BY_TOPIC, &[("topic", topic)]);
-        let (at, asked) = (names.address().to_string(), within(namespace, asked));
+        let at = names.address().to_string();
+        let asked = within(namespace, asked);
         client.client.invoke(&at, asked, TIMEOUT).await.unwrap()
     };
     for topic in ["T", "%RETRY%G_T", "TBW102", "test_REPLY_TOPIC"] {
@@ -448,7 +453,8 @@ async fn routes_are_those_of_the_namespace_and_an_invalid_one_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_key_namespaces_share_their_topics_and_get_one_warning_each() {
-    let (home, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
+    let home = tempfile::tempdir().unwrap();
+    let ports = free_ports(2);
     let log = std::fs::File::create(home.path().join("log")).unwrap();
     let mut broker = tokio::process::Command::new(env!("CARGO_BIN_EXE_mqbroker"))
         .env_clear()

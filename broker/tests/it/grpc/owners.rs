@@ -134,7 +134,8 @@ impl BrokerGroups {
     async fn place(&self, through: &str, key: &str) -> Result<QueuePlace, i32> {
         let before = self.lengths();
         let sent = self.brokers[through].1.send(TOPIC, "m", of_group(key));
-        let (sent, mut grown) = (sent.await, self.lengths());
+        let sent = sent.await;
+        let mut grown = self.lengths();
         grown.retain(|place, length| before[place] != *length);
         let place = match sent.status.unwrap().code {
             code::OK => {
@@ -217,7 +218,8 @@ async fn the_owner_stores_each_message_for_the_client_that_has_sent_it() {
         body: key.into(),
         ..Message::default()
     };
-    let (mut lengths, client) = (groups.lengths(), &groups.brokers["a"].1);
+    let mut lengths = groups.lengths();
+    let client = &groups.brokers["a"].1;
     let messages = keys().map(message).collect();
     let sent: SendMessageResponse = client
         .call("SendMessage", SendMessageRequest { messages })
@@ -331,7 +333,8 @@ async fn keys_follow_the_settings_of_the_groups() {
     // Upstream's way to prepare a restart is no setting.
     let wipe = RemotingCommand::request(request_code::WIPE_WRITE_PERM_OF_BROKER);
     let name_server = groups.name_server.address().to_string();
-    let (admin, wipe) = (groups.admin(), wipe.with_ext("brokerName", "b"));
+    let admin = groups.admin();
+    let wipe = wipe.with_ext("brokerName", "b");
     admin.call(&name_server, wipe).await.unwrap();
     groups.update_topic("a", 6, "").await;
     let both = spread(&[("a", 6), ("b", 4)]);
@@ -465,8 +468,10 @@ async fn beyond_the_limit_of_links_clients_share_one() {
     groups.assert_placed("a", &expected).await;
     let of_b = |(_, place): &(String, &Result<QueuePlace, i32>)| place.unwrap().0 == "b";
     let (key, _) = keys().zip(&expected).find(of_b).unwrap();
-    let (first, owner) = (&groups.brokers["a"].0.state, &groups.brokers["b"].0.state);
-    let (before, mut clients) = (owner.node.open_connections(), Vec::new());
+    let first = &groups.brokers["a"].0.state;
+    let owner = &groups.brokers["b"].0.state;
+    let before = owner.node.open_connections();
+    let mut clients = Vec::new();
     for id in ["1", "2", "3", "4", "5", "6", "7", "8", "9"] {
         let client = GrpcTestClient::connect(first.node.config().grpc_server_port, id).await;
         let client = client.signed_as("somebody");

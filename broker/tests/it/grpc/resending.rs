@@ -183,7 +183,8 @@ async fn send_on(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whatever_a_consumer_receives_can_be_sent_on() {
     let (rig, port) = rig(&Arc::default()).await;
-    let (admin, state) = (&rig.admin, &rig.broker.state);
+    let admin = &rig.admin;
+    let state = &rig.broker.state;
     state.update_config(|config| config.transaction_check_max = i32::MAX);
     let client = GrpcTestClient::connect(port, "client").await;
     assert!(admin.send(parent_request()).await.is_success());

@@ -93,7 +93,8 @@ async fn only_the_ordered_push_consumer_of_go_gets_one_message_at_a_time() {
 #[apply(simulated_test!)]
 async fn a_message_of_a_light_queue_is_acknowledged_at_its_offset_there() {
     const QUEUE: &str = "%LMQ%a|b";
-    let (port, clock) = (free_port(), Arc::new(AdjustableClock::default()));
+    let port = free_port();
+    let clock = Arc::new(AdjustableClock::default());
     let builder = TestBroker::builder().config(|config| {
         config.grpc_server_port = port;
         (config.enable_lmq, config.enable_multi_dispatch) = (true, true);

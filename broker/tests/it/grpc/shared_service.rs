@@ -182,10 +182,8 @@ async fn generated_messages_arrive_the_same_whichever_protocols_send_and_receive
         .start()
         .await;
     let client = GrpcTestClient::connect(port, "client").await;
-    let (mut rng, now_ms) = (
-        fastrand::Rng::with_seed(15),
-        rig.broker.state.node.clock.now_ms(),
-    );
+    let mut rng = fastrand::Rng::with_seed(15);
+    let now_ms = rig.broker.state.node.clock.now_ms();
     let generate = |number| ApplicationMessage::generate(&mut rng, number, now_ms);
     let sent: Vec<_> = (0..MESSAGES).map(generate).collect();
     let topics = ["by-grpc", "by-remoting"];
@@ -199,7 +197,8 @@ async fn generated_messages_arrive_the_same_whichever_protocols_send_and_receive
     }
     clock.set_forward(Duration::from_mins(3));
     for topic in topics {
-        let (mut with_grpc, mut with_remoting) = (Vec::new(), Vec::new());
+        let mut with_grpc = Vec::new();
+        let mut with_remoting = Vec::new();
         while with_grpc.len() < MESSAGES {
             let request = ReceiveMessageRequest {
                 invisible_duration: seconds(3_600),
@@ -350,7 +349,8 @@ async fn each_entry_of_an_acknowledgement_has_its_own_outcome_and_all_are_one_re
             .entries
             .into_iter()
             .map(|entry| entry.status.unwrap().code);
-        let (ok, invalid) = (code::OK, code::INVALID_RECEIPT_HANDLE);
+        let ok = code::OK;
+        let invalid = code::INVALID_RECEIPT_HANDLE;
         assert_eq!(codes.collect::<Vec<_>>(), [ok, invalid, ok, ok, invalid]);
         assert_eq!(records(), before + 1);
     }
@@ -476,7 +476,8 @@ async fn a_slave_forwards_an_acknowledgement_and_the_master_authorizes_its_user(
     let configs = [config(0, PERMISSIONS), config(1, &more)];
     let ports = configs.each_ref().map(|config| config.grpc_server_port);
     let [master, slave] = configs;
-    let (master, slave) = (start_broker(master).await, start_broker(slave).await);
+    let master = start_broker(master).await;
+    let slave = start_broker(slave).await;
     let administrator = accounts::client(&master, "administrator", "secret-2");
     let send = || administrator.call(send_request("own", 0, 1, "", b"body"));
     eventually("the master takes sends", async || send().await.is_success()).await;
@@ -486,7 +487,8 @@ async fn a_slave_forwards_an_acknowledgement_and_the_master_authorizes_its_user(
         signed: Some(("20261223T120000Z", signed.to_owned())),
         ..GrpcTestClient::connect(port, "client").await
     };
-    let (at_master, at_slave) = (connect(ports[0]).await, connect(ports[1]).await);
+    let at_master = connect(ports[0]).await;
+    let at_slave = connect(ports[1]).await;
     let got = at_master.receive(poll("G", "own")).await.unwrap();
     let answered = async |group| at_slave.acknowledge(group, "own", &got[0]).await;
     eventually("the master refuses", async || {

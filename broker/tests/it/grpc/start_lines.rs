@@ -74,7 +74,8 @@ async fn after_boot_success_the_broker_is_registered_and_takes_a_message() {
         delay: Duration::from_millis(100),
         ..Default::default()
     });
-    let (args, port) = (format!("-n {}", far.address()), free_port());
+    let args = format!("-n {}", far.address());
+    let port = free_port();
     let mut broker = start(home.path(), &args, port, "boot success").await;
 
     let admin = harness::admin_client(names.address().to_string());

@@ -134,7 +134,8 @@ async fn only_a_client_that_could_write_its_own_trace_leaves_one() {
 async fn a_follower_sends_the_traces_of_its_clients_to_the_master() {
     let directory = tempfile::tempdir().unwrap();
     let names = name_server(directory.path()).await;
-    let (ports, mut members) = (harness::free_ports(4), Vec::new());
+    let ports = harness::free_ports(4);
+    let mut members = Vec::new();
     for at in 0..2 {
         let config = BrokerConfig {
             enable_dleger_commit_log: true,

@@ -33,7 +33,8 @@ fn bodies(name: &'static str, count: usize, length: usize) -> impl Iterator<Item
 /// exactly the master's log.
 async fn diverge(common: usize, by_master: usize, by_slave: usize, length: usize) -> u64 {
     let dir = tempfile::tempdir().unwrap();
-    let (master_config, slave_config) = (master(dir.path(), "ASYNC_MASTER"), slave(dir.path(), 1));
+    let master_config = master(dir.path(), "ASYNC_MASTER");
+    let slave_config = slave(dir.path(), 1);
     {
         let master = start_broker(master_config.clone()).await;
         let slave = start_broker(slave_config.clone()).await;
@@ -101,18 +102,14 @@ async fn with_nothing_in_common_a_slave_keeps_what_it_has_and_says_so() {
     // more messages since.
     for (by_master, by_slave) in [(30, 40), (40, 30), (1, 60)] {
         let dir = tempfile::tempdir().unwrap();
-        let (master_config, slave_config) =
-            (master(dir.path(), "ASYNC_MASTER"), slave(dir.path(), 1));
+        let master_config = master(dir.path(), "ASYNC_MASTER");
+        let slave_config = slave(dir.path(), 1);
         alone(&slave_config, bodies("dear", by_slave, 4_000)).await;
         alone(&master_config, bodies("new", by_master, 4_000)).await;
-        let (master, slave) = (
-            start_broker(master_config).await,
-            start_broker(slave_config).await,
-        );
-        let (begin, end) = (
-            slave.state.store.min_phy_offset(),
-            slave.state.store.written_offset(),
-        );
+        let master = start_broker(master_config).await;
+        let slave = start_broker(slave_config).await;
+        let begin = slave.state.store.min_phy_offset();
+        let end = slave.state.store.written_offset();
         points_at(&slave, &master);
         let refuses = || {
             broker::replication::ha::ready(&slave.state)
@@ -180,7 +177,8 @@ async fn a_slave_is_not_emptied_for_an_empty_master() {
 #[apply(simulated_test!)]
 async fn a_slave_copies_again_what_its_log_files_miss() {
     let dir = tempfile::tempdir().unwrap();
-    let (master_config, slave_config) = (master(dir.path(), "ASYNC_MASTER"), slave(dir.path(), 1));
+    let master_config = master(dir.path(), "ASYNC_MASTER");
+    let slave_config = slave(dir.path(), 1);
     let master = start_broker(master_config).await;
     let slave = start_broker(slave_config.clone()).await;
     points_at(&slave, &master);

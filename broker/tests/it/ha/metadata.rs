@@ -18,11 +18,13 @@ use crate::support::*;
 const NEVER_MS: i32 = 600_000;
 
 async fn pair(dir: &Path, change: impl Fn(&mut BrokerConfig)) -> (Arc<Broker>, Arc<Broker>) {
-    let (mut a, mut b) = (master(dir, "ASYNC_MASTER"), slave(dir, 1));
+    let mut a = master(dir, "ASYNC_MASTER");
+    let mut b = slave(dir, 1);
     b.slave_sync_interval_ms = 20;
     change(&mut a);
     change(&mut b);
-    let (a, b) = (start_broker(a).await, start_broker(b).await);
+    let a = start_broker(a).await;
+    let b = start_broker(b).await;
     points_at(&b, &a);
     eventually("the slave copied", async || {
         b.state.metadata_sync.is_master_reachable()
@@ -210,7 +212,8 @@ async fn a_slave_delivers_no_delayed_message_and_knows_what_its_master_delivered
 async fn a_slave_refuses_what_only_its_master_may_do_and_serves_the_rest() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = pair(dir.path(), |_| {}).await;
-    let (to, at) = (TestClient::of(&a), TestClient::of(&b));
+    let to = TestClient::of(&a);
+    let at = TestClient::of(&b);
     to.sent("1", response_code::SUCCESS).await;
     to.call(create_group("G")).await;
     eventually("the tables", async || {

@@ -64,7 +64,8 @@ async fn pair(names: &NameServer, dir: &Path) -> (Arc<Broker>, Arc<Broker>) {
 async fn what_a_power_cut_took_comes_back_from_the_slave() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
-    let (directory, earlier) = (dir.path().join("master"), dir.path().join("earlier"));
+    let directory = dir.path().join("master");
+    let earlier = dir.path().join("earlier");
     let (master, slave) = pair(&names, dir.path()).await;
     for n in 0..50 {
         TestClient::of(&master)
@@ -170,7 +171,8 @@ fn gave_up(master: &Broker) -> bool {
 async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
-    let (directory, earlier) = (dir.path().join("master"), dir.path().join("earlier"));
+    let directory = dir.path().join("master");
+    let earlier = dir.path().join("earlier");
     let (master, slave) = pair(&names, dir.path()).await;
     TestClient::of(&master).sent("x", SUCCESS).await;
     slave.shutdown().await;

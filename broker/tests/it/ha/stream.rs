@@ -70,7 +70,8 @@ fn sent_by_master(recording: &[RecordedRead]) -> Vec<u8> {
 
 /// All chunks with their positions, without heartbeats.
 fn chunks(mut stream: &[u8]) -> Vec<(u64, Vec<u8>)> {
-    let (mut reader, mut chunks) = (HaTransferStreamDecoder::default(), Vec::new());
+    let mut reader = HaTransferStreamDecoder::default();
+    let mut chunks = Vec::new();
     while let Some(piece) = reader.next(&mut stream).unwrap() {
         match piece {
             HaStreamEvent::Confirm(_) | HaStreamEvent::Ping(_) => panic!("the roles are fixed"),
@@ -188,7 +189,8 @@ async fn a_slave_answers_as_upstream_did(server: &str) {
     let expected = reports(&recording);
     assert_eq!(report(&mut stream).await, expected[0]);
     let mut seen = vec![expected[0]];
-    let (mut sent, mut end) = (HaTransferStreamDecoder::default(), 0);
+    let mut sent = HaTransferStreamDecoder::default();
+    let mut end = 0;
     for read in recording.iter().filter(|r| !r.from_slave) {
         stream.write_all(&read.bytes).await.unwrap();
         let mut input = &read.bytes[..];
@@ -349,7 +351,8 @@ async fn silent_connections_neither_keep_a_slave_out_nor_replace_one() {
     let dir = tempfile::tempdir().unwrap();
     let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
     let address = &master.state.node.ha_address();
-    let (mut silent, mut slaves) = (Vec::new(), Vec::new());
+    let mut silent = Vec::new();
+    let mut slaves = Vec::new();
     for count in 1..=2 {
         for _ in 0..MORE_THAN_THE_LIMIT {
             silent.push(TcpStream::connect(address).await.unwrap());
@@ -384,7 +387,8 @@ async fn chunks_are_bounded_and_never_cross_a_file() {
         .await
         .unwrap();
     stream.write_all(&(!0u64).to_be_bytes()).await.unwrap();
-    let (mut at, mut copy) = (0, Vec::new());
+    let mut at = 0;
+    let mut copy = Vec::new();
     while at < end {
         let bytes = chunk(&mut stream, at).await;
         let size = (bytes.len() - HEADER_BYTES) as u64;
@@ -476,7 +480,8 @@ impl FakeMaster {
         let main = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let [address, ha_address] =
             [&main, &replication].map(|l| l.local_addr().unwrap().to_string());
-        let (service, stop) = (Arc::new(MainPort(respond)), CancellationToken::new());
+        let service = Arc::new(MainPort(respond));
+        let stop = CancellationToken::new();
         tokio::spawn(server::serve(
             main.into(),
             ServerConfig::default(),
@@ -535,7 +540,8 @@ async fn await_disconnect_reason(slave: &Broker, part: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
     const REFUSED: u32 = 2;
-    let (dir, requests) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU32::new(0)));
+    let dir = tempfile::tempdir().unwrap();
+    let requests = Arc::new(AtomicU32::new(0));
     let counter = Arc::clone(&requests);
     let master = FakeMaster::start(dir.path(), move |code| match code {
         request_code::GET_BROKER_RUNTIME_INFO

@@ -133,7 +133,8 @@ impl TestClient {
     /// The bodies in a queue of "T".
     pub(crate) async fn bodies(&self, queue: i32) -> Vec<String> {
         let admin = harness::admin_client_on(self.client.clone(), "");
-        let (mut bodies, mut offset) = (Vec::new(), 0);
+        let mut bodies = Vec::new();
+        let mut offset = 0;
         let max = admin.max_offset(&self.address, "T", queue).await.unwrap();
         while offset < max {
             let (messages, header) = admin

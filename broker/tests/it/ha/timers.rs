@@ -47,7 +47,8 @@ async fn a_slave_in_its_masters_place_delivers_the_rest() {
         TimerCheckpoint::decode(&bytes).unwrap()
     };
     eventually("the slave to know how far that is", async || {
-        let (ours, theirs) = (progress(&slave), progress(&master));
+        let ours = progress(&slave);
+        let theirs = progress(&master);
         ours.timer_queue_offset == 2
             && ours.last_read_time_ms == theirs.last_read_time_ms
             && ours.last_read_time_ms > now

@@ -27,7 +27,8 @@ async fn start_group(clock: &Arc<AdjustableClock>) -> Vec<TestBroker> {
             lite_subscription_check_timeout_mills: 86_400_000,
             ..small_config(directory.path())
         };
-        let (settings, disk) = (BrokerSettings::new(config).unwrap(), store::RealDisk);
+        let settings = BrokerSettings::new(config).unwrap();
+        let disk = store::RealDisk;
         let broker = Broker::start_on_disk(settings, Arc::clone(clock) as _, Arc::new(disk));
         let broker = broker.await.unwrap();
         members.push(TestBroker {

@@ -22,9 +22,11 @@ async fn start_on(disk: &Arc<FillingDisk>, clock: &Arc<AdjustableClock>) -> Test
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_letter_without_room_holds_up_no_other_lite_topic() {
-    let (disk, clock) = (Arc::default(), Arc::default());
+    let disk = Arc::default();
+    let clock = Arc::default();
     let rig = start_on(&disk, &clock).await;
-    let (state, client) = (&rig.broker.state, LiteClient::new(&rig, "G", "one"));
+    let state = &rig.broker.state;
+    let client = LiteClient::new(&rig, "G", "one");
     produce(&rig, &["a0", "b0"]).await;
     client.sync("PARTIAL_ADD", &["a"]).await;
     for _ in 0..2 {
@@ -59,7 +61,8 @@ async fn a_dead_letter_without_room_holds_up_no_other_lite_topic() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_change_is_confirmed_before_the_log_has_room_for_it() {
-    let (disk, clock) = (Arc::default(), Arc::default());
+    let disk = Arc::default();
+    let clock = Arc::default();
     let rig = start_on(&disk, &clock).await;
     let client = LiteClient::new(&rig, "G", "one");
     produce(&rig, &["a0"]).await;

@@ -26,7 +26,8 @@ impl Backups {
 
     /// Saves all that the broker has.
     async fn add(&self, rig: &TestBroker) {
-        let (state, end) = (&rig.broker.state, settled_log_end(&rig.broker));
+        let state = &rig.broker.state;
+        let end = settled_log_end(&rig.broker);
         let mut source = BackupSourceStore::new(state.node.settings.store_root.clone(), None);
         eventually("the backup", async || {
             state.store.request_flush();
@@ -82,7 +83,8 @@ async fn until_expiry_has_run(rig: &TestBroker) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consumer_continues_in_an_old_backup_where_it_was_at_that_time() {
-    let (clock, backups) = (Arc::new(AdjustableClock::default()), Backups::new());
+    let clock = Arc::new(AdjustableClock::default());
+    let backups = Backups::new();
     let builder = || {
         let builder = TestBroker::builder().clock(Arc::clone(&clock));
         builder.config(keeps_subscriptions)
@@ -118,7 +120,8 @@ async fn a_consumer_continues_in_an_old_backup_where_it_was_at_that_time() {
     produce(&rig, &["a2"]).await;
     eventually("a round", async || listed(&rig, "broker-a")).await;
     settled_log_end(&rig.broker);
-    let (saved, at) = (settings(&rig), clock.now_ms());
+    let saved = settings(&rig);
+    let at = clock.now_ms();
 
     clock.set_forward(Duration::from_secs(1));
     for topic in ["chat", "S"] {
@@ -160,7 +163,8 @@ async fn a_consumer_continues_in_an_old_backup_where_it_was_at_that_time() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_only_copy_beside_its_original_takes_no_queue_from_it() {
-    let (directory, backups) = (tempfile::tempdir().unwrap(), Backups::new());
+    let directory = tempfile::tempdir().unwrap();
+    let backups = Backups::new();
     let names = name_server(directory.path()).await;
     let builder = |name: &'static str, permission| {
         let address = names.address().to_string();

@@ -14,7 +14,8 @@ const OK: u64 = 20_000;
 const GRPC_CLIENT: &str = "owner-grpc-client";
 
 fn nested(number: u32, parts: &[&[u8]]) -> Vec<u8> {
-    let (mut out, content) = (Vec::new(), parts.concat());
+    let mut out = Vec::new();
+    let content = parts.concat();
     encode_key(number, WireType::LengthDelimited, &mut out);
     encode_varint(content.len() as u64, &mut out);
     [out, content].concat()
@@ -95,14 +96,16 @@ impl GrpcUser {
         )
         .body(Full::from([&[0][..], &length, message].concat()));
         let response = self.connection.send_request(request.unwrap()).await;
-        let (mut body, mut bytes) = (response.unwrap().into_body(), Vec::new());
+        let mut body = response.unwrap().into_body();
+        let mut bytes = Vec::new();
         while let Some(Ok(frame)) = body.frame().await {
             bytes.extend(frame.into_data().unwrap_or_default());
             if method == "Telemetry" {
                 break;
             }
         }
-        let (mut rest, mut merged) = (&bytes[..], Vec::new());
+        let mut rest = &bytes[..];
+        let mut merged = Vec::new();
         while let Some(([_, length @ ..], after)) = rest.split_first_chunk::<5>() {
             let (message, next) = after.split_at(u32::from_be_bytes(*length) as usize);
             merged.extend(message);
@@ -221,7 +224,8 @@ async fn grpc_findings(
     handles: &OwnersHandles,
 ) -> BTreeSet<String> {
     let mut client = GrpcUser::connect(rig, user).await;
-    let (mut findings, mut state) = (BTreeSet::new(), rig.owners_state());
+    let mut findings = BTreeSet::new();
+    let mut state = rig.owners_state();
     for id in ["neighbour-client", GRPC_CLIENT] {
         for (topic, group) in name_pairs() {
             for (method, checks_names, request) in calls(topic, group, handles) {

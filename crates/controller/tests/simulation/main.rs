@@ -262,7 +262,8 @@ fn a_lost_table_is_rebuilt_when_all_members_have_reported() {
 #[test]
 fn a_restored_group_has_a_new_log_and_refuses_an_old_member() {
     let (mut world, master, slave) = settled(PREFERRED);
-    let (log_id, old) = (world.state().log_id, world.volumes[slave].clone());
+    let log_id = world.state().log_id;
+    let old = world.volumes[slave].clone();
     world.replace_volume(master, Volume::restored(&old.log[..5]));
     world.replace_volume(slave, Volume::restored(&old.log[..9]));
     assert_eq!(world.settle(), slave, "the longer backup wins");
@@ -293,7 +294,8 @@ fn a_person_chooses_between_logs_of_different_origin() {
 #[test]
 fn a_slave_extends_no_lease_while_the_controller_may_act_on_its_report_of_a_loss() {
     let (mut world, _, slave) = settled(ASYNC);
-    let (epoch, now) = (world.state().epoch, world.now + 3 * SECOND);
+    let epoch = world.state().epoch;
+    let now = world.now + 3 * SECOND;
     let member = &mut world.processes[slave].as_mut().unwrap().member;
     member.report(0..1, 2, true, now);
     assert!(!member.master_heard(epoch, now));

@@ -324,12 +324,15 @@ impl World {
         self.latest = self.table.get(GROUP).cloned();
         let state = self.state();
         let ends: Vec<_> = self.volumes.iter().map(Volume::end).collect();
-        let (epoch, master, reason) = (state.epoch, state.master, state.election.reason);
+        let epoch = state.epoch;
+        let master = state.master;
+        let reason = state.election.reason;
         let in_sync = &state.in_sync;
         self.note(format!(
             "epoch {epoch} ({reason}): {master} of {in_sync:?}, logs {ends:?}"
         ));
-        let (election, epoch) = (self.state().election.reason, self.state().epoch);
+        let election = self.state().election.reason;
+        let epoch = self.state().epoch;
         if before.is_none() {
             // An epoch of which nothing is left can be used again.
             assert!(self.volumes.iter().all(|v| v.epochs.highest() < epoch));
@@ -385,7 +388,8 @@ impl World {
     }
 
     fn send_heartbeat(&mut self, at: usize, process: &mut Process) {
-        let (now, log) = (self.now, 0..self.volumes[at].end());
+        let now = self.now;
+        let log = 0..self.volumes[at].end();
         let is_late = |heartbeat: &mut Heartbeat| now - heartbeat.sent_at > RESPONSE_TIMEOUT;
         process.heartbeat.take_if(is_late);
         let mut heartbeat = process.heartbeat.take().unwrap_or_else(|| Heartbeat {
@@ -469,7 +473,9 @@ impl World {
     }
 
     fn lead(&mut self, at: usize, process: &mut Process, epoch: u64) {
-        let (now, mode, end) = (self.now, self.mode, self.volumes[at].end());
+        let now = self.now;
+        let mode = self.mode;
+        let end = self.volumes[at].end();
         let start = process.member.epochs().last_start();
         let must_resign = process.member.successor().is_some();
         let tracker = process.member.tracker(epoch).unwrap();
@@ -578,7 +584,8 @@ impl World {
             return self.connect(at, process, epoch, master);
         };
         let is_flowing = self.reaches(at, master) && !self.is_delayed();
-        let (stream, volume) = (&mut self.streams[index], &mut self.volumes[at]);
+        let stream = &mut self.streams[index];
+        let volume = &mut self.volumes[at];
         while let Some((messages, confirm, sent_at)) = stream.down.pop_front_if(|_| is_flowing) {
             for message in &messages {
                 self.copies.entry(*message).or_default().insert(at);

@@ -98,7 +98,8 @@ impl<'a> SendHeader<'a> {
         }
         let letters = uses_short_field_names(view.code);
         let mut header = SendHeader::default();
-        let (mut topic, mut queue_id) = (None, None);
+        let mut topic = None;
+        let mut queue_id = None;
         for (key, value) in view.ext() {
             let Some(letter) = short_field_name(letters, key.bytes) else {
                 continue;

@@ -66,7 +66,8 @@ impl CachedSendHeader {
         let send = SendHeader::parse(view).ok()?;
         let mut fixed_byte_mask = vec![0xFF; header.len()];
         fixed_byte_mask[opaque.range()].fill(0);
-        let (mut variable_fields, mut found) = (Vec::new(), [None; 5]);
+        let mut variable_fields = Vec::new();
+        let mut found = [None; 5];
         for &[key, value] in fields {
             let letter =
                 short_field_name(uses_short_field_names(view.code), key.text(header)?.bytes);
@@ -97,7 +98,8 @@ impl CachedSendHeader {
             default_topic,
             raw_properties,
         ] = found;
-        let (queue_id, born_timestamp) = (queue_id?, born_timestamp?);
+        let queue_id = queue_id?;
+        let born_timestamp = born_timestamp?;
         for number in [queue_id, born_timestamp] {
             digits(header, number)?;
             fixed_byte_mask[number.range()].fill(0);

@@ -335,7 +335,8 @@ impl<'de> de::SeqAccess<'de> for JsonArrayAccess<'_> {
         &mut self,
         seed: T,
     ) -> Result<Option<T::Value>, Error> {
-        let (nulls, blanks) = (self.keeps_nulls, self.parent.ignored_values);
+        let nulls = self.keeps_nulls;
+        let blanks = self.parent.ignored_values;
         self.items
             .find(|item| (nulls || !item.is_null()) && !blanks.has(item))
             .map(|item| seed.deserialize(self.parent.of(item)))

@@ -112,7 +112,8 @@ impl Namespace {
             let Ok(()) = rename_in_properties(record.properties, &mut out, |_, name| {
                 Ok::<_, Infallible>(self.strip(name).into_owned())
             });
-            let (size, properties_len) = (out.len() - start, out.len() - properties_at);
+            let size = out.len() - start;
+            let properties_len = out.len() - properties_at;
             out[properties_at - 2..properties_at]
                 .copy_from_slice(&(properties_len as u16).to_be_bytes());
             out[start..start + 4].copy_from_slice(&(size as u32).to_be_bytes());

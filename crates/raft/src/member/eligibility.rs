@@ -75,7 +75,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 
     pub(super) fn watch_progress(&mut self) {
-        let (persisted, last) = (self.log().persisted(), self.log().last_index());
+        let persisted = self.log().persisted();
+        let last = self.log().last_index();
         if persisted >= last || persisted != self.last_persisted_index_and_tick.0 {
             self.last_persisted_index_and_tick = (persisted, self.ticks_since_start);
         }

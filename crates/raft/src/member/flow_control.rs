@@ -38,7 +38,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let log = self.log();
         let last = log.last_index();
         let unsent = || {
-            let (first, last) = (log.entry(next)?, log.entry(last)?);
+            let first = log.entry(next)?;
+            let last = log.entry(last)?;
             Some(last.end().saturating_sub(first.phy_offset))
         };
         let most = if next <= last && unsent().is_none_or(|bytes| bytes > APPEND_BYTES) {

@@ -48,7 +48,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             .skip_bcast_commit(self.recovering_peers.is_empty());
         let raft = &self.raw_node.raft;
         let log = &raft.raft_log;
-        let (last, committed) = (log.last_index(), log.committed);
+        let last = log.last_index();
+        let committed = log.committed;
         match m.kind {
             RaftPeerMessageType::Append => {
                 if !self.knows_log_start || m.log_term > m.term {
@@ -110,7 +111,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     ///
     /// If the term of the entry before the new ones cannot be read.
     pub(super) fn contradicts(&self, m: &RaftPeerMessage) -> io::Result<bool> {
-        let (raft, store) = (&self.raw_node.raft, self.raw_node.store());
+        let raft = &self.raw_node.raft;
+        let store = self.raw_node.store();
         if m.term < raft.term {
             return Ok(false);
         }

@@ -106,7 +106,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             .ids()
             .iter()
             .all(|id| id == self.id || self.votes.granted_by.contains(&id));
-        let (kind, term) = (m.kind, m.term);
+        let kind = m.kind;
+        let term = m.term;
         let m = to_raft(m, &[], None);
         if all && kind == RaftPeerMessageType::VoteResponse {
             self.unanimous_election_term = Some(term);

@@ -50,11 +50,13 @@ impl RemotingService for EchoService {
         match request.header.code {
             ECHO => answer(body).encode(out),
             LATER => {
-                let (connection, answer) = (Arc::clone(connection), answer(body));
+                let connection = Arc::clone(connection);
+                let answer = answer(body);
                 std::thread::spawn(move || connection.send(&answer));
             }
             CALL_BACK => {
-                let (connection, key) = (Arc::clone(connection), request.reply_key());
+                let connection = Arc::clone(connection);
+                let key = request.reply_key();
                 tokio::spawn(async move {
                     let called = connection
                         .invoke(RemotingCommand::request(39), Duration::from_secs(5))
@@ -101,7 +103,8 @@ fn rig(config: ServerConfig, pipe: usize) -> ConnectionFixture {
     let shared = Arc::new(StateSharedByConnections::default());
     let connection = Connection::new(address, address, &config, Arc::clone(&shared), None);
     let task = {
-        let (service, connection) = (Arc::clone(&service), Arc::clone(&connection));
+        let service = Arc::clone(&service);
+        let connection = Arc::clone(&connection);
         tokio::spawn(async move { run(&connection, io, &config, &*service).await })
     };
     ConnectionFixture {
@@ -665,7 +668,8 @@ async fn frames_of_other_threads_go_past_a_parked_task_and_stay_whole() {
     let connection = Connection::new(address, address, &config, Arc::clone(&shared), None);
     let socket = TcpSocketHalves::new(stream.into(), &connection);
     let task = tokio::spawn({
-        let (service, connection) = (Arc::clone(&service), Arc::clone(&connection));
+        let service = Arc::clone(&service);
+        let connection = Arc::clone(&connection);
         async move { run(&connection, socket, &config, &*service).await }
     });
 
@@ -706,10 +710,8 @@ async fn frames_of_other_threads_go_past_a_parked_task_and_stay_whole() {
     let reads = async {
         for _ in 0..(SENDERS + 1) * FRAMES {
             let command = read_frame(&mut reader).await;
-            let (sender, n) = (
-                command.opaque as usize / 1000,
-                command.opaque as usize % 1000,
-            );
+            let sender = command.opaque as usize / 1000;
+            let n = command.opaque as usize % 1000;
             assert_eq!(n, next[sender]);
             next[sender] += 1;
             assert!(
@@ -820,7 +822,8 @@ async fn relayed_responses_keep_their_memory_and_large_ones_are_read_in_turn() {
         assert!(body == vec![7; bytes]);
         body
     };
-    let (first, small) = (echo(500_000).await, echo(50_000).await);
+    let first = echo(500_000).await;
+    let small = echo(50_000).await;
     assert_eq!(pool.used() / 1_000, 550);
     let mut second = pin!(echo(400_000));
     let early = tokio::time::timeout(Duration::from_secs(1), &mut second).await;

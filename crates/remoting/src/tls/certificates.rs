@@ -179,7 +179,8 @@ pub(super) fn client(
 pub(super) fn client_from_pem(
     texts: &ClientTlsPemBundle,
 ) -> Result<LoadedTlsConfig<ClientConfig>, TlsSetupError> {
-    let (certificate, key) = (Path::new("tls.crt"), Path::new("tls.key"));
+    let certificate = Path::new("tls.crt");
+    let key = Path::new("tls.key");
     let chain = parse_certificates(certificate, texts.certificate.as_bytes())?;
     let key_text = texts.key.as_bytes();
     let identity = parse_identity(
@@ -209,7 +210,8 @@ pub(super) fn client_from_pem(
 /// If the bundle is unusable, or the certificate is not valid for both roles at `now`.
 pub fn verify_mutual(texts: &ClientTlsPemBundle, now: i64) -> Result<(), TlsSetupError> {
     client_from_pem(texts)?;
-    let (path, ca_path) = (Path::new("tls.crt"), Path::new("ca.crt"));
+    let path = Path::new("tls.crt");
+    let ca_path = Path::new("ca.crt");
     let chain = parse_certificates(path, texts.certificate.as_bytes())?;
     let roots = parse_roots(
         ca_path,
@@ -375,7 +377,8 @@ fn identity(
         (None, Some(_)) => return Err(TlsSetupError::Missing(keys.certificate, keys.key)),
         (Some(_), None) => return Err(TlsSetupError::Missing(keys.key, keys.certificate)),
     };
-    let (chain, text) = (certificates(certificate)?, read(key)?);
+    let chain = certificates(certificate)?;
+    let text = read(key)?;
     parse_identity(
         chain,
         certificate,
@@ -638,7 +641,8 @@ mod tests {
             };
             verify_mutual(&texts, now).map_err(|error| error.to_string())
         };
-        let (in_2027, in_2033) = (1_800_000_000, 2_000_000_000);
+        let in_2027 = 1_800_000_000;
+        let in_2033 = 2_000_000_000;
         verify(vec![ServerAuth, ClientAuth], in_2027).unwrap();
         verify(vec![], in_2027).unwrap();
         verify(vec![ServerAuth], in_2027).unwrap_err();

@@ -287,7 +287,9 @@ impl TlsSettings {
     fn of(written: &[RawTlsSetting]) -> Result<(Self, Vec<String>), TlsSetupError> {
         let mut settings = Self::default();
         let mut warnings = Vec::new();
-        let (mut connect, mut test_mode, mut client_auth) = (None, None, None);
+        let mut connect = None;
+        let mut test_mode = None;
+        let mut client_auth = None;
         for value in written {
             match value.key.as_str() {
                 "tls.server.mode" => {

@@ -116,7 +116,8 @@ async fn one_port_serves_both_kinds_without_any_setting() {
     let directory = tempfile::tempdir().unwrap();
     let tls = TlsContext::for_server(TlsSettings::read(None, &[]).unwrap().0).unwrap();
     let (address, stop) = serve(&tls).await;
-    let (plain, encrypted) = (client(None), client_with(directory.path(), ""));
+    let plain = client(None);
+    let encrypted = client_with(directory.path(), "");
     for size in [0, 10, 3_000_000] {
         assert!(echoes(&plain, &address, size).await, "{size}");
         assert!(echoes(&encrypted, &address, size).await, "{size}");
@@ -164,7 +165,8 @@ async fn a_client_without_tls_is_told_that_it_needs_it() {
 
 #[test]
 fn each_refused_address_is_named_once_a_minute_and_only_some_of_many() {
-    let (mut named, start) = (TlsRejectionLogThrottle::default(), Instant::now());
+    let mut named = TlsRejectionLogThrottle::default();
+    let start = Instant::now();
     let address = |n: u32| IpAddr::from(n.to_be_bytes());
     assert!(named.is_due(address(1), start));
     assert!(!named.is_due(address(1), start + REJECTION_LOG_INTERVAL / 2));
@@ -178,7 +180,8 @@ fn each_refused_address_is_named_once_a_minute_and_only_some_of_many() {
 #[tokio::test]
 async fn both_sides_check_certificates() {
     let directory = tempfile::tempdir().unwrap();
-    let (own, other) = (TestCa::new("own"), directory.path().join("other"));
+    let own = TestCa::new("own");
+    let other = directory.path().join("other");
     fs::create_dir(&other).unwrap();
     TestCa::new("other").sign(&other, "stranger", 2100);
     own.sign(directory.path(), "late", 2020);

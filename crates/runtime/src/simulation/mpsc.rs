@@ -10,7 +10,8 @@ use tokio::sync::Notify;
 use super::scheduler::{self, is_simulated};
 
 pub fn channel<T>() -> (Sender<T>, Receiver<T>) {
-    let ((sender, receiver), changed) = (mpsc::channel(), Arc::default());
+    let (sender, receiver) = mpsc::channel();
+    let changed = Arc::default();
     (
         Sender(sender, Arc::clone(&changed)),
         Receiver(receiver, changed),
@@ -55,7 +56,8 @@ impl<T> Receiver<T> {
         if !is_simulated() {
             return self.0.recv_timeout(timeout);
         }
-        let (started, mut has_time) = (scheduler::now(), true);
+        let started = scheduler::now();
+        let mut has_time = true;
         loop {
             match self.0.try_recv() {
                 Ok(value) => return Ok(value),

@@ -50,7 +50,8 @@ impl SimulatedListener {
             return Err(ErrorKind::Unsupported.into());
         }
         let listener = block_on(TcpListener::bind(address))?;
-        let (address, process) = (listener.local_addr()?, current_process());
+        let address = listener.local_addr()?;
+        let process = current_process();
         let (accepted, backlog) = mpsc::unbounded_channel();
         let handshakes = tokio::spawn(async move {
             while let Ok((stream, peer)) = listener.accept().await {

@@ -161,7 +161,8 @@ impl TaskContext {
 
     /// Polls `future`, and waits for a wake-up if it is pending.
     fn poll<T>(&self, future: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> Option<T> {
-        let (waker, suspensions) = (self.waker.borrow().clone(), self.suspensions.get());
+        let waker = self.waker.borrow().clone();
+        let suspensions = self.suspensions.get();
         if let Poll::Ready(output) = future.poll(&mut Context::from_waker(&waker)) {
             return Some(output);
         }
@@ -175,7 +176,8 @@ impl TaskContext {
 
 /// Blocks the current task until `future` is ready.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let (task, mut future) = (expect_current(), pin!(future));
+    let task = expect_current();
+    let mut future = pin!(future);
     loop {
         if let Some(output) = task.poll(future.as_mut()) {
             return output;

@@ -127,7 +127,8 @@ impl DurationRange {
     /// The same check as a rule of the object that has `field`. CEL's `duration()` has no days.
     pub(super) fn rule(self, field: &str) -> Rule {
         let units = UNITS.map(|(unit, seconds)| format!("'{unit}': {seconds}"));
-        let (text, units) = (format!("self.{field}"), units.join(", "));
+        let text = format!("self.{field}");
+        let units = units.join(", ");
         let last = format!("size({text}) - 1");
         let seconds =
             format!("int({text}.substring(0, {last})) * {{{units}}}[{text}.substring({last})]");

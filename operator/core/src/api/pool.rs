@@ -95,7 +95,8 @@ pub struct PoolPlacementSpec {
 impl PoolPlacementSpec {
     /// These settings of all brokers, with the fields that this pool replaces.
     pub(crate) fn applied_to(&self, shared: &PodOverrides) -> PodOverrides {
-        let (own, shared) = (self.clone(), shared.clone());
+        let own = self.clone();
+        let shared = shared.clone();
         PodOverrides {
             node_selector: own.node_selector.unwrap_or(shared.node_selector),
             affinity: own.affinity.or(shared.affinity),

@@ -6,9 +6,7 @@ use crate::validate::ValidatedClusterSpec;
 /// the operator.
 pub(super) fn stage(cluster: &ValidatedClusterSpec, group: Option<i32>) -> Option<String> {
     let (group, migration) = group.zip(cluster.broker.migration.as_ref())?;
-    let (follows, servers) = (
-        cluster.broker.follows_source(group),
-        &migration.spec.name_servers,
-    );
+    let follows = cluster.broker.follows_source(group);
+    let servers = &migration.spec.name_servers;
     Some(format!("migration {follows} {}", servers.join(";")))
 }

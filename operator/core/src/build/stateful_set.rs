@@ -79,7 +79,8 @@ pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
 }
 
 pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet {
-    let (spec, pool) = (&cluster.broker, cluster.broker.pool(group));
+    let spec = &cluster.broker;
+    let pool = cluster.broker.pool(group);
     let resources = pool
         .pod_settings
         .resources

@@ -101,7 +101,8 @@ fn the_files() {
 #[test]
 fn the_files_of_a_master_and_its_slave() {
     let of = |mode: &str| built(json!({"mode": mode, "broker": {"config": {"traceOn": false}}}));
-    let (objects, sync) = (of("2m-2s-async"), of("2m-2s-sync"));
+    let objects = of("2m-2s-async");
+    let sync = of("2m-2s-sync");
     let master = "brokerClusterName=demo\n\
          brokerName=broker-1\n\
          brokerId=0\n\
@@ -508,7 +509,8 @@ fn what_users_add_to_pods_and_objects() {
         let spec = objects.stateful_sets[set].spec.as_ref().unwrap();
         serde_json::to_value(&spec.template).unwrap()
     };
-    let (name_server, broker) = (template(0), template(1));
+    let name_server = template(0);
+    let broker = template(1);
     assert_eq!(broker["metadata"]["labels"]["team"], "shop");
     assert_eq!(name_server["spec"]["securityContext"]["runAsUser"], 10_001);
     assert_eq!(broker["spec"]["securityContext"]["fsGroup"], 7);
@@ -733,7 +735,8 @@ fn pods_take_what_platforms_add() {
         json!({"mode": "single-master", "labels": labels, "broker": {"pod": pod}, "bootstrap": bootstrap}),
     );
     let set = serde_json::to_value(&objects.stateful_sets[1].spec).unwrap();
-    let (meta, spec) = (&set["template"]["metadata"], &set["template"]["spec"]);
+    let meta = &set["template"]["metadata"];
+    let spec = &set["template"]["spec"];
     assert_eq!(meta["labels"]["app.kubernetes.io/part-of"], "shop");
     let first = spec["initContainers"].as_array().unwrap().iter();
     assert_eq!(Vec::from_iter(first.map(|c| &c["name"])), ["wait", RESTORE]);

@@ -101,7 +101,8 @@ pub(super) fn recall(
     let mut pods = observed.staying_pods();
     failover.has_unsigned_brokers = cluster.security.authentication.is_some()
         && pods.any(|pod| names::group_of(&pod.name).is_some() && pod.signs.is_none());
-    let (recorded, asked) = (recorded?, cluster.name_server.replicas);
+    let recorded = recorded?;
+    let asked = cluster.name_server.replicas;
     failover.controllers = Some(recorded);
     cluster.name_server.replicas = recorded;
     (failover.is_wanted() && asked != recorded).then(|| RejectedSpecChange {
@@ -449,17 +450,16 @@ mod tests {
         let spec = |security: Value| {
             cluster(json!({"mode": "2m-2s-sync", "broker": {"failover": {}}, "security": security}))
         };
-        let (open, secured) = (spec(Value::Null), spec(json!({"authentication": {}})));
+        let open = spec(Value::Null);
+        let secured = spec(json!({"authentication": {}}));
         let name_servers = |observed| {
             let mut records = plan(&secured, &observed).objects.records;
             let applied = records.remove("demo-namesrv").unwrap().applied;
             let signs = password_rotation_of(&applied.template.spec.unwrap());
             (signs, applied.stages)
         };
-        let (before, after) = (
-            name_servers(healthy(&open)),
-            name_servers(healthy(&secured)),
-        );
+        let before = name_servers(healthy(&open));
+        let after = name_servers(healthy(&secured));
         assert_eq!((before.0, after.0), (None, Some(secured.security.signs)));
         assert_ne!(before.1, after.1, "the step would wait for an update");
     }

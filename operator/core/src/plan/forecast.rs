@@ -47,7 +47,8 @@ pub fn forecast(
         pods.map(|wanted| (wanted.pod, wanted.stateful_set))
             .collect()
     };
-    let (mut before, after) = (pods(old), pods(new));
+    let mut before = pods(old);
+    let after = pods(new);
     let mut new = new.clone();
     let mut moving = BTreeSet::new();
     for (group, pool) in &old.broker.groups {
@@ -63,7 +64,8 @@ pub fn forecast(
         }
     }
     let new = &new;
-    let (old_objects, new_objects) = (build(old), build(new));
+    let old_objects = build(old);
+    let new_objects = build(new);
     let live = StatefulSetRecord::read_all(live.iter().map(|set| &set.metadata));
     for (pod, set) in after {
         if before.remove(&pod).is_none() {
@@ -109,10 +111,8 @@ pub fn forecast(
             .groups
             .keys()
             .take(usize::try_from(groups).unwrap_or(0));
-        let (now, desired) = (
-            BTreeSet::from_iter(lowest.copied()),
-            &new.broker.desired_groups,
-        );
+        let now = BTreeSet::from_iter(lowest.copied());
+        let desired = &new.broker.desired_groups;
         let is_named = new.broker.rebalance_topics.contains(topic);
         let later = if is_named { desired } else { &now };
         if !later.is_subset(desired) {
@@ -131,7 +131,8 @@ fn changed_keys(old: &str, new: &str) -> [Vec<String>; 2] {
         let fixed = lines.by_ref().take_while(|line| *line != DYNAMIC_MARK);
         [fixed.collect(), lines.collect()]
     }
-    let (old, new) = (parts(old), parts(new));
+    let old = parts(old);
+    let new = parts(new);
     [0, 1].map(|part| {
         let lines = old[part].symmetric_difference(&new[part]);
         let keys = lines.filter_map(|line| Some(line.split_once('=')?.0.to_owned()));

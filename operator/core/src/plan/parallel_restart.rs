@@ -49,12 +49,11 @@ pub(super) fn choose(
     candidates: Vec<RestartCandidate>,
     proven: RestartCanaryStatus,
 ) -> Vec<PodRestart> {
-    let (most, most_masters) = (
-        max_unavailable_groups(cluster),
-        fraction_of_groups(cluster, GROUPS_PER_MASTER_RESTART),
-    );
+    let most = max_unavailable_groups(cluster);
+    let most_masters = fraction_of_groups(cluster, GROUPS_PER_MASTER_RESTART);
     let mut interrupted = Vec::new();
-    let (mut masters, mut slaves) = (0, 0);
+    let mut masters = 0;
+    let mut slaves = 0;
     let mut chosen = Vec::new();
     let mut used_budgets = BTreeSet::new();
     for next in candidates {

@@ -78,10 +78,8 @@ pub(super) fn recall(
         let is_recorded = recorded.is_none_or(|recorded| recorded.storage_class_name == class);
         // A group that has both classes, as after a revert, can only go on.
         let has_begun = is_recorded || volumes.is_mixed();
-        let (name, size) = (
-            cluster.broker.name(group),
-            cluster.broker.storage_of(group).size,
-        );
+        let name = cluster.broker.name(group);
+        let size = cluster.broker.storage_of(group).size;
         // A copy on a smaller volume would delete unread messages, and still count as in sync.
         let least = volumes
             .largest_replaced_size()

@@ -46,7 +46,8 @@ pub(super) fn decide(
     if asked.is_empty() {
         return rebuilds;
     }
-    let (all, gate) = (desired_pods(cluster), SafetyGate::new(cluster, observed));
+    let all = desired_pods(cluster);
+    let gate = SafetyGate::new(cluster, observed);
     for wanted in all.iter().filter(|w| asked.contains(w.pod.as_str())) {
         let Some(pod) = observed.pod(&wanted.pod) else {
             continue;
@@ -100,7 +101,8 @@ pub(crate) fn stranded_remedy(
     if stranded.is_empty() {
         return None;
     }
-    let (losses, gate) = (stranded.iter(), SafetyGate::new(cluster, observed));
+    let losses = stranded.iter();
+    let gate = SafetyGate::new(cluster, observed);
     let losses: BTreeSet<String> = losses
         .filter_map(|wanted| gate.loss_with_volume(wanted))
         .collect();

@@ -141,7 +141,9 @@ impl BrokerGroupResizer<'_> {
     /// Takes one step towards the requested size of a group with failover. Returns the number of
     /// pods that should exist now.
     fn failover_members(&self, staged: &mut BrokerGroupResizePlan) -> i32 {
-        let (cluster, seen, live) = (self.cluster, &self.seen, self.live);
+        let cluster = self.cluster;
+        let seen = &self.seen;
+        let live = self.live;
         let wanted = cluster.broker.replicas_per_group;
         let master = seen
             .brokers
@@ -168,7 +170,8 @@ impl BrokerGroupResizer<'_> {
     /// Takes one step towards the requested members. Returns the number of pods that should exist
     /// now.
     fn members(&self, staged: &mut BrokerGroupResizePlan) -> i32 {
-        let (seen, live) = (&self.seen, self.live);
+        let seen = &self.seen;
+        let live = self.live;
         let wanted = self.cluster.broker.replicas_per_group;
         let Some(elected) = &seen.elected else {
             if live != wanted {

@@ -168,7 +168,8 @@ pub(super) fn has_released_claim(
 
 /// Whether a StatefulSet gets fewer replicas than it had, or than it has pods.
 fn shrinks(observed: &ObservedCluster, set: &StatefulSet) -> bool {
-    let (name, replicas) = (set.name_any(), set.spec.as_ref().and_then(|s| s.replicas));
+    let name = set.name_any();
+    let replicas = set.spec.as_ref().and_then(|s| s.replicas);
     let mut pods = observed
         .pods
         .iter()
@@ -385,7 +386,8 @@ pub(super) fn resumes_all_groups(
 
 /// Unread messages are lost both with a StatefulSet that is left out and with the wrong policy.
 pub(super) fn assert_drained(plan: &ReconcilePlan, observed: &ObservedCluster) {
-    let (cluster, broker) = (&plan.cluster, &plan.cluster.broker);
+    let cluster = &plan.cluster;
+    let broker = &plan.cluster.broker;
     let deletes = broker.storage.when_deleted == VolumeRetentionPolicy::Delete;
     for group in observed.groups().filter(|group| *group < MAX_GROUPS) {
         let name = names::broker_group(&cluster.name, group);

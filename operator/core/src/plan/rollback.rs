@@ -65,7 +65,8 @@ const COMPONENTS: [ClusterComponent; 2] = [ClusterComponent::NameServer, Cluster
 impl RevertibleSettings {
     fn of(cluster: &ValidatedClusterSpec, component: ClusterComponent) -> Self {
         let is_broker = component == ClusterComponent::Broker;
-        let (broker, server) = (&cluster.broker, &cluster.name_server);
+        let broker = &cluster.broker;
+        let server = &cluster.name_server;
         let (image, config, resources, pod) = if is_broker {
             (
                 &broker.image,
@@ -692,7 +693,8 @@ impl<'a> ComponentState<'a> {
     /// counts only if it `needs_other_room` than before.
     fn failure(&self, pods: &[DesiredPod], needs_other_room: bool) -> Option<PodFailure<'a>> {
         let of_pod = |wanted: &DesiredPod| {
-            let (name, pod) = (&wanted.pod, self.current_pod(wanted));
+            let name = &wanted.pod;
+            let pod = self.current_pod(wanted);
             let trouble = pod.and_then(|pod| pod.trouble.as_ref());
             let detail = trouble
                 .or(self.observed.events.get(name))

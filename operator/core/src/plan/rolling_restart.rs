@@ -283,7 +283,8 @@ fn next_brokers(
     let mut candidates: Vec<RestartCandidate> = Vec::new();
     let mut proven = RestartCanaryStatus::default();
     for own in pods.iter().filter(|own| own.is_broker()) {
-        let (group, is_master) = (own.wanted.group, own.is_master);
+        let group = own.wanted.group;
+        let is_master = own.is_master;
         if let Some(restart) = own.regular_restart().cloned()
             && candidates.last().is_none_or(|last| last.group != group)
         {
@@ -315,7 +316,8 @@ pub(super) fn plan_rolling_restart(
     let gate = SafetyGate::new(cluster, observed);
     let (order, groups) = restart_order(cluster, observed);
     let mut pods = Vec::from_iter(order.into_iter().map(|wanted| {
-        let (pod, group) = (observed.pod(&wanted.pod), group_of(&groups, &wanted));
+        let pod = observed.pod(&wanted.pod);
+        let group = group_of(&groups, &wanted);
         let is_ignored = pod.is_some_and(|pod| pod.ignored);
         let role = configured_role(cluster, wanted.group, wanted.ordinal);
         ClassifiedPod {

@@ -268,10 +268,8 @@ pub(super) fn scale(
     observed: &ObservedCluster,
     acts: bool,
 ) -> ScalingPlan {
-    let (wanted, all) = (
-        cluster.broker.desired_groups.clone(),
-        cluster.broker.group_numbers(),
-    );
+    let wanted = cluster.broker.desired_groups.clone();
+    let all = cluster.broker.group_numbers();
     // While a cluster moves in, each group gets its topics from its old master.
     let has_own_groups = cluster.broker.migration.is_none();
     let running: BTreeSet<i32> = observed.groups().collect();

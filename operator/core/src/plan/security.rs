@@ -109,7 +109,8 @@ pub fn effective_security(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> SecuritySettings {
-    let (wanted, pods) = (&cluster.security, Vec::from_iter(observed.staying_pods()));
+    let wanted = &cluster.security;
+    let pods = Vec::from_iter(observed.staying_pods());
     let name_servers = observed.records.get(&names::name_server(&cluster.name));
     let applied = name_servers.and_then(|record| record.applied.template.spec.as_ref());
     let tls = match applied.filter(|_| observed.unusable_tls_secret.is_some()) {
@@ -184,7 +185,8 @@ mod tests {
 
     #[test]
     fn servers_check_certificates_only_when_all_have_them() {
-        let (own, enforcing) = ("demo-rocketmq-tls", with(json!({"mode": "Enforcing"})));
+        let own = "demo-rocketmq-tls";
+        let enforcing = with(json!({"mode": "Enforcing"}));
         let has = |secret: &str| format!("{secret} false Permissive");
         // A new cluster has no servers that could be in the way.
         let new = plan(&enforcing, &ObservedCluster::default())
@@ -218,7 +220,8 @@ mod tests {
             let security = json!({"tls": {}, "authentication": {}, "brokersPasswordRenewal": {"generation": generation}});
             cluster(json!({"mode": "2m-2s-async", "security": security}))
         };
-        let (first, renewed) = (security(1), security(2));
+        let first = security(1);
+        let renewed = security(2);
         for (from, to) in [(&plain, &first), (&first, &renewed), (&first, &plain)] {
             let mut observed = healthy(from);
             let mut stuck = observed.pods.pop().unwrap();

@@ -81,7 +81,8 @@ pub(super) fn failures(
     record: &RolloutRecord,
 ) -> BTreeMap<i32, SendCheckFailure> {
     let failure = |(group, pod, result): (i32, &ObservedPod, &Result<(), String>)| {
-        let (spec, error) = (record.passed.get(&group)?, result.as_ref().err()?);
+        let spec = record.passed.get(&group)?;
+        let error = result.as_ref().err()?;
         let failure = SendCheckFailure {
             why: format!("{} no longer passes the send check: {error}", pod.name),
             has_other_spec: *spec != cluster.asked.broker,

@@ -449,7 +449,8 @@ fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
 
 #[test]
 fn a_slave_whose_master_is_away_is_not_restarted_while_consumers_read_from_it() {
-    let (master, slave) = ("demo-broker-0-0", "demo-broker-0-1");
+    let master = "demo-broker-0-0";
+    let slave = "demo-broker-0-1";
     for mode in ["2m-2s-async", "2m-2s-sync"] {
         let cluster = cluster(json!({"mode": mode}));
         let mut observed = with_replication(&cluster);
@@ -677,7 +678,8 @@ fn while_nobody_tells_who_leads_only_members_that_are_not_ready_are_restarted() 
 
 #[test]
 fn members_that_are_asked_for_join_one_by_one() {
-    let (three, five) = (dledger(3), dledger(5));
+    let three = dledger(3);
+    let five = dledger(5);
     // One new pod is started. The second one waits for it.
     let first = plan(&five, &with_replication(&three));
     assert_eq!(first.member_step(), None);
@@ -738,7 +740,8 @@ fn members_that_are_asked_for_join_one_by_one() {
 
 #[test]
 fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
-    let (three, five) = (dledger(3), dledger(5));
+    let three = dledger(3);
+    let five = dledger(5);
     let observed = with_replication(&five);
     let step = plan(&three, &observed).member_step().cloned().unwrap();
     assert_eq!(

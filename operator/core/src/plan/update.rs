@@ -65,7 +65,8 @@ pub(super) fn build_effective(
         let new_files = map.data.get_or_insert_default();
         let files = pinned_files(new_files, &live, observed.config_files.get(&name));
         let hashes = config_hashes(Some(&files));
-        let (new, old) = (&built.applied, &live.applied);
+        let new = &built.applied;
+        let old = &live.applied;
         if new.template == old.template && new.config_hashes == hashes {
             continue;
         }
@@ -104,10 +105,8 @@ fn reverted_version<'a>(
     let components = &observed.records.get(&name_servers)?.rollout.components;
     let is_broker = stateful_set != name_servers;
     let rollout = &components[usize::from(is_broker)];
-    let (good, live) = (
-        rollout.last_good_version.as_ref()?,
-        observed.records.get(stateful_set)?,
-    );
+    let good = rollout.last_good_version.as_ref()?;
+    let live = observed.records.get(stateful_set)?;
     // The record is one reconcile behind.
     let runs_other_image = || {
         let mut servers = observed.pods.iter().filter(|pod| pod.server.is_some());

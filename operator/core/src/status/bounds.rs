@@ -28,7 +28,8 @@ pub(super) fn truncate_brokers(status: &mut RocketClusterStatus) {
             Reverse(group.last_election.as_ref().map(|election| election.time.0)),
         )
     });
-    let (mut total, mut listed) = (0, BTreeSet::new());
+    let mut total = 0;
+    let mut listed = BTreeSet::new();
     for (group, rows) in groups {
         total += rows.len();
         if total <= MAX_BROKER_ROWS {

@@ -80,7 +80,8 @@ pub(super) fn degraded_reason(
         .brokers
         .iter()
         .find(|b| waits().any(|wait| wait.r#for == b.pod));
-    let (name, missing) = (&group.name, &missing?.pod);
+    let name = &group.name;
+    let missing = &missing?.pod;
     let Some(master) = &group.master else {
         // Without a report, other conditions say what is wrong with the pods.
         let unknown = || format!("start {missing}, and a majority of the name servers");
@@ -122,8 +123,11 @@ pub fn new_elections(
         .iter()
         .filter(|new| !known().any(|old| old.name == new.name && old.epoch == new.epoch));
     new.filter_map(|group| {
-        let (election, epoch) = (group.last_election.as_ref()?, group.epoch?);
-        let (elected, name, reason) = (&election.elected, &group.name, &election.reason);
+        let election = group.last_election.as_ref()?;
+        let epoch = group.epoch?;
+        let elected = &election.elected;
+        let name = &group.name;
+        let reason = &election.reason;
         let is_planned = ["Created", "Requested", "MasterResigned"].contains(&reason.as_str());
         let sentence = format!("{elected} is the master of {name} in epoch {epoch}: {reason}");
         Some((sentence, is_planned))

@@ -96,7 +96,8 @@ impl ReadinessInput<'_> {
 
     fn stalled(&self) -> Option<ConditionUpdate> {
         let stalled = |reason, message: &str| ConditionUpdate::new(STALLED, true, reason, message);
-        let (plan, cluster) = (self.plan, &self.plan.cluster);
+        let plan = self.plan;
+        let cluster = &self.plan.cluster;
         // A member of a dledger group may come back.
         let refused = self.refusals().find(|refusal| {
             refusal.reason != RefusalReason::QuorumAtRisk

@@ -52,7 +52,8 @@ pub(super) fn degraded_reason(
     row: Option<&ScaleInStatus>,
     now: &Time,
 ) -> Option<(&'static str, String)> {
-    let (scale_in, row) = (plan.scaling.scale_in.as_ref()?, row?);
+    let scale_in = plan.scaling.scale_in.as_ref()?;
+    let row = row?;
     if let Some(remedy) = scale_in.remedy.as_ref().filter(|_| scale_in.is_refused) {
         return Some((BLOCKED, format!("{}. Remedy: {remedy}", row.message)));
     }

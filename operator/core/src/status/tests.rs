@@ -510,7 +510,8 @@ fn a_console_is_told_and_does_not_decide_whether_the_cluster_is_available() {
 fn a_cluster_begins_with_a_backup_only_once() {
     let spec = json!({"mode": "multi-master", "bootstrap": {"restore": {"from": "s3://b"}}});
     let mut cluster = fixtures::cluster(spec);
-    let (up, mut down) = (healthy(&cluster), healthy(&cluster));
+    let up = healthy(&cluster);
+    let mut down = healthy(&cluster);
     down.pods.retain(|pod| pod.name != "demo-broker-1-0");
     let of = |cluster: &ValidatedClusterSpec, observed: &ObservedCluster, previous| {
         status(&plan(cluster, observed), observed, previous, &at(0))

@@ -149,9 +149,8 @@ fn the_production_example_survives_each_of_three_nodes() {
     for pod in [&cluster.broker.pod, &cluster.name_server.pod] {
         assert_eq!(pod.anti_affinity, crate::api::AntiAffinity::Required);
     }
-    let (broker, first) = (&cluster.broker, |n: i32| {
-        &"abc"[..usize::try_from(n).unwrap()]
-    });
+    let broker = &cluster.broker;
+    let first = |n: i32| &"abc"[..usize::try_from(n).unwrap()];
     let groups = vec![first(broker.replicas_per_group); broker.groups.len()];
     let status = placed(first(cluster.name_server.replicas), &groups);
     for lost in "abc".chars() {

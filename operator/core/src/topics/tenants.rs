@@ -254,7 +254,8 @@ pub fn cancel_deletions(
 
 /// Takes from an object what its tenant may not have, and makes that its problem.
 fn confine(object: &mut DesiredMetadata, tenant: &TenantSpec) {
-    let (prefix, mut refused) = (&tenant.prefix, Vec::new());
+    let prefix = &tenant.prefix;
+    let mut refused = Vec::new();
     match &mut object.patch {
         MetadataPatch::Topic(_) => {}
         MetadataPatch::ConsumerGroup(group) => {

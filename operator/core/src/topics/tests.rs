@@ -518,7 +518,8 @@ fn a_quota_replaces_all_limits_and_without_the_field_they_stay() {
         "bytesOutPerSecond": 4, "connections": 5, "waitingPolls": 6,
     });
     let one = json!({"connections": 9});
-    let (mut of_topic, mut of_user) = (None, None);
+    let mut of_topic = None;
+    let mut of_user = None;
     for (spec, expected) in [
         (json!({"quota": all}), &all),
         (json!({}), &all),

@@ -80,7 +80,8 @@ impl ValidatedBrokerSpec {
 /// The number of groups of the pool that has none of its own.
 fn scaled_groups(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> i32 {
     const PATH: &str = "spec.broker.groups";
-    let (broker, mode) = (&cluster.spec.broker, cluster.spec.mode);
+    let broker = &cluster.spec.broker;
+    let mode = cluster.spec.mode;
     let scaled = broker.pools.iter().filter(|pool| pool.groups.is_none());
     if !broker.pools.is_empty() && scaled.count() != usize::from(broker.groups.is_some()) {
         problems.add(
@@ -103,7 +104,8 @@ pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> 
     let broker = &cluster.spec.broker;
     let scaled = scaled_groups(cluster, problems);
     let mut layout = PoolLayout::default();
-    let (pools, groups) = (&mut layout.pools, &mut layout.groups);
+    let pools = &mut layout.pools;
+    let groups = &mut layout.groups;
     for (at, spec) in broker.pools_or_default().into_iter().enumerate() {
         let path = format!("spec.broker.pools[{at}]");
         if pools.iter().any(|other| other.name == spec.name) {

@@ -9,7 +9,8 @@ use crate::names::internal_username;
 
 /// The entries of `spec.tenants` that cannot be, by their index, each with the reason.
 pub(crate) fn conflicts(cluster: &RocketCluster) -> BTreeMap<usize, String> {
-    let (spec, tenants) = (&cluster.spec, &cluster.spec.tenants);
+    let spec = &cluster.spec;
+    let tenants = &cluster.spec.tenants;
     // Brokers have topics with their own names and that of the cluster.
     let reserved = [
         spec.cluster_name.clone().unwrap_or(cluster.name_any()),
@@ -17,7 +18,8 @@ pub(crate) fn conflicts(cluster: &RocketCluster) -> BTreeMap<usize, String> {
         internal_username(2),
     ];
     let conflict = |index: usize, tenant: &TenantSpec| {
-        let (prefix, namespace) = (&tenant.prefix, &tenant.namespace);
+        let prefix = &tenant.prefix;
+        let namespace = &tenant.namespace;
         let mut others = tenants.iter().enumerate().filter(|(at, _)| *at != index);
         let mut reserved = reserved.iter().chain(&spec.broker.names);
         if cluster.metadata.namespace.as_ref() == Some(namespace) {

@@ -540,10 +540,8 @@ fn a_restore_needs_a_new_cluster_and_a_time() {
     ));
     assert!(message.contains("there is no time 2026-13-31"), "{message}");
 
-    let (restored, plain) = (
-        with("2m-2s-sync", sound),
-        with("2m-2s-sync", serde_json::Value::Null),
-    );
+    let restored = with("2m-2s-sync", sound);
+    let plain = with("2m-2s-sync", serde_json::Value::Null);
     assert!(restored.validate_cel_update(&restored).is_ok());
     assert!(plain.validate_cel_update(&restored).is_ok());
     let message = restored
@@ -566,7 +564,8 @@ fn failover_needs_slaves_a_majority_of_name_servers_and_its_keys() {
         }
         refusal
     };
-    let (on, none) = (json!({"failover": {}}), json!({}));
+    let on = json!({"failover": {}});
+    let none = json!({});
     let required = json!({"failover": {"dataDurability": "Required"}});
     let key = json!({"minInSyncReplicas": 1});
     assert_eq!(refusal("2m-2s-sync", required.clone(), none.clone()), "");
@@ -677,7 +676,8 @@ fn both_hold_durations_to_their_ranges() {
     let overlap = r#""security": {"caRenewal": {"overlap": X}}"#;
     let drain = r#""bootstrap": {"migration": {"nameServers": ["old:1"], "drainPeriod": X}}"#;
     let backup = |field: &str| format!(r#""broker": {{"backup": {{"to": "s3://b", {field}}}}}"#);
-    let (every, keep) = (backup(r#""every": X"#), backup(r#""keep": X"#));
+    let every = backup(r#""every": X"#);
+    let keep = backup(r#""keep": X"#);
     let drill = backup(r#""drill": {"every": X}"#);
     for (field, right, wrong, range) in [
         (

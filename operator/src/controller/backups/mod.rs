@@ -49,7 +49,8 @@ pub async fn run(
     shutdown: CancellationToken,
 ) {
     run_per_namespace(namespaces, |scope| {
-        let (shared, shutdown) = (shared.clone(), shutdown.clone());
+        let shared = shared.clone();
+        let shutdown = shutdown.clone();
         let config = Config::default().concurrency(concurrency);
         new_controller::<RocketBackupParseResult>(&shared.context, scope)
             .with_config(config.debounce(DEBOUNCE))
@@ -107,7 +108,8 @@ pub async fn reconcile(
         }
     };
     let next = reconcile_backup(backup, &shared).await?;
-    let (namespace, name) = (backup.namespace().unwrap_or_default(), backup.name_any());
+    let namespace = backup.namespace().unwrap_or_default();
+    let name = backup.name_any();
     shared
         .context
         .reset_backoff(&namespace, &backoff_key(&name));
@@ -156,7 +158,8 @@ async fn reconcile_backup(
         let done = status.broker_groups.iter().find(|g| g.name == target.group);
         if let Some(done) = done {
             let pod = Some(done.pod.clone());
-            let (time, bytes) = (done.time.0.as_millisecond(), done.size_bytes);
+            let time = done.time.0.as_millisecond();
+            let bytes = done.size_bytes;
             return Ok((
                 BackupSourcePod { pod, ..target },
                 BackupProgress::Done { time, bytes },
@@ -219,7 +222,8 @@ async fn expire(
     if !expired {
         return Ok(requeue_action(status));
     }
-    let (namespace, name) = (backup.namespace().unwrap_or_default(), backup.name_any());
+    let namespace = backup.namespace().unwrap_or_default();
+    let name = backup.name_any();
     let api: Api<RocketBackup> = Api::namespaced(context.client.clone(), &namespace);
     let this = DeleteParams::default().preconditions(Preconditions {
         uid: backup.uid(),
@@ -250,7 +254,8 @@ async fn write_status(
     if backup.status.as_ref() == Some(status) {
         return Ok(());
     }
-    let (namespace, name) = (backup.namespace().unwrap_or_default(), backup.name_any());
+    let namespace = backup.namespace().unwrap_or_default();
+    let name = backup.name_any();
     let written = patch::<RocketBackup>(context, &namespace, &name, status);
     written.await.map(drop)
 }

@@ -44,7 +44,8 @@ impl BackupAgentClient for FakeBackupAgents {
 
 #[tokio::test]
 async fn a_backup_is_complete_when_each_master_has_saved_its_store_and_goes_when_it_expires() {
-    let (fake, memory) = (FakeKube::default(), Arc::new(FakeBackupAgents::default()));
+    let fake = FakeKube::default();
+    let memory = Arc::new(FakeBackupAgents::default());
     let shared = Arc::new(BackupReconcileContext {
         context: fake.context(),
         agents: memory.clone(),

@@ -39,7 +39,8 @@ impl SecretReconciler<'_> {
 
     /// The content of the servers' Secret `name`, which follows that of the CA.
     pub(super) async fn own_certificate(&self, name: &str) -> Result<Option<SecretData>, Error> {
-        let (cluster, seconds) = (&self.validated.name, now().0.as_second());
+        let cluster = &self.validated.name;
+        let seconds = now().0.as_second();
         let failed = |error: rcgen::Error| unusable(name, &error);
         let of_ca = names::ca_secret(cluster);
         let make = || authority::generate(cluster, self.ca_renewal(), seconds).map_err(failed);
@@ -92,8 +93,10 @@ impl SecretReconciler<'_> {
         identity: &OperatorClientCredentials,
         observed: &ObservedCluster,
     ) -> Result<(), Error> {
-        let (namespace, cluster) = (&self.validated.namespace, &self.validated.name);
-        let (name, of_ca) = (names::tls_secret(cluster), names::ca_secret(cluster));
+        let namespace = &self.validated.namespace;
+        let cluster = &self.validated.name;
+        let name = names::tls_secret(cluster);
+        let of_ca = names::ca_secret(cluster);
         // Other changes of TLS come first.
         let is_settled = effective_security(self.validated, observed)
             .tls
@@ -104,7 +107,8 @@ impl SecretReconciler<'_> {
         let Some(ca) = read(&self.api, &of_ca).await? else {
             return Ok(());
         };
-        let (spec, seconds) = (self.ca_renewal(), now().0.as_second());
+        let spec = self.ca_renewal();
+        let seconds = now().0.as_second();
         let (step, due) = CaRenewalStep::next(&ca, expires(&ca).unwrap_or(0), spec);
         let wait = u64::try_from(due - seconds).unwrap_or(0);
         if wait > MAX_AGE.as_secs() || !self.is_ours(&name).await? {
@@ -159,7 +163,8 @@ impl SecretReconciler<'_> {
     }
 
     async fn report(&self, step: CaRenewalStep) {
-        let (about, kind) = (reference(self.cluster), EventType::Normal);
+        let about = reference(self.cluster);
+        let kind = EventType::Normal;
         self.context
             .record_event(&about, kind, "CaRenewal", "Renew", step.describe())
             .await;

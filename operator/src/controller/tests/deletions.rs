@@ -86,11 +86,13 @@ async fn no_change_of_the_spec_ends_the_pod_that_keeps_the_only_copy() {
     let none = json!({});
     let hibernated = json!({"hibernated": true});
     let failover = |on: Value| json!({"nameServer": {"replicas": 3}, "broker": {"failover": on}});
-    let (on, off) = (failover(json!({})), failover(Value::Null));
+    let on = failover(json!({}));
+    let off = failover(Value::Null);
     let replicas = |count: i32| broker(json!({"replicasPerGroup": count}));
     let groups = |count: i32| broker(json!({"groups": count}));
     let name_servers = |count: i32| json!({"nameServer": {"replicas": count}});
-    let (master, pair) = (&["broker-0-0"][..], &["broker-0-0", "broker-0-1"][..]);
+    let master = &["broker-0-0"][..];
+    let pair = &["broker-0-0", "broker-0-1"][..];
     let larger = broker(json!({"storage": {"size": "2Gi"}, "pod": {"labels": {"a": "b"}}}));
     #[rustfmt::skip]
     let cases = [

@@ -68,7 +68,8 @@ async fn a_hundred_idle_clusters_cost_less_than_a_request_a_second() {
         let state = fake.state();
         (state.reads, state.writes.len())
     };
-    let (before, begun) = (calls(), tokio::time::Instant::now());
+    let before = calls();
+    let begun = tokio::time::Instant::now();
     while begun.elapsed() < Duration::from_secs(3_600) {
         tokio::time::advance(snapshot_cache::MAX_AGE).await;
         for name in &names {

@@ -46,7 +46,8 @@ async fn rounds(fake: &FakeKube, count: usize) {
         fake.tick();
         let mut open = 0;
         for (group, name) in NAMES.iter().enumerate() {
-            let (old, pod) = (source_keys(fake, name), format!("{group}-0"));
+            let old = source_keys(fake, name);
+            let pod = format!("{group}-0");
             let is_master = value(fake, &pod, "brokerRole") != "SLAVE";
             assert!(!is_master || old == "99 SLAVE 4", "{name}: {old}");
             let pod = fake.get("pods", &format!("demo-broker-{pod}"));

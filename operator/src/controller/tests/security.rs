@@ -39,10 +39,8 @@ async fn passwords_and_keys_are_made_once_and_are_only_in_secrets() {
             "demo-rocketmq-tls"
         ]
     );
-    let (admin, own) = (
-        &made["demo-rocketmq-admin"],
-        &made["demo-rocketmq-internal"],
-    );
+    let admin = &made["demo-rocketmq-admin"];
+    let own = &made["demo-rocketmq-internal"];
     assert_eq!(admin[USERNAME], "admin");
     assert_ne!(admin[PASSWORD], own[PASSWORD]);
     let tls = &made["demo-rocketmq-tls"];
@@ -163,7 +161,8 @@ async fn brokers_get_a_new_password_one_pod_at_a_time() {
 
 #[tokio::test]
 async fn a_deleted_secret_of_the_brokers_returns_with_its_password() {
-    let (first, second) = ("demo-rocketmq-internal", "demo-rocketmq-internal-2");
+    let first = "demo-rocketmq-internal";
+    let second = "demo-rocketmq-internal-2";
     let mut spec = secure(&Value::Null);
     let (fake, context) = running(spec.clone()).await;
     spec["security"]["brokersPasswordRenewal"] = json!({"generation": 2});
@@ -209,7 +208,8 @@ pub(super) async fn tls_secret(name: &str) -> Value {
 async fn another_tls_secret_is_verified_before_any_pod_changes() {
     let (fake, context) = running(enforcing(None)).await;
     fake.user_applies("demo", enforcing(Some("mine")));
-    let (good, other) = (tls_secret("mine").await, tls_secret("other").await);
+    let good = tls_secret("mine").await;
+    let other = tls_secret("other").await;
     for (wrong_key, problem) in [
         (None, "it does not exist"),
         (Some(PRIVATE_KEY), "does not belong to the certificate"),
@@ -305,10 +305,8 @@ async fn the_ca_is_renewed_without_a_restart_however_that_begins_and_wherever_it
             "request" => fake.user_applies("demo", spec(2)),
             "loss" => fake.remove("secrets", "demo-rocketmq-ca"),
             _ => {
-                let (now, cluster) = (
-                    status::now().0.as_second(),
-                    fake.get("rocketclusters", "demo"),
-                );
+                let now = status::now().0.as_second();
+                let cluster = fake.get("rocketclusters", "demo");
                 let cluster = serde_json::from_value(cluster.unwrap()).unwrap();
                 let cluster = validate(&cluster, &OperatorDefaults::default()).unwrap();
                 let old = generate_ca("demo", now - 3_300 * 86_400).unwrap();
@@ -337,7 +335,8 @@ async fn the_ca_is_renewed_without_a_restart_however_that_begins_and_wherever_it
                 "{cause}"
             );
         }
-        let (first, last) = (&versions[0], &versions[versions.len() - 1]);
+        let first = &versions[0];
+        let last = &versions[versions.len() - 1];
         assert!(!accepts(last, first), "{cause}: {}", versions.len());
         let writes = fake.state().writes.clone();
         assert!(!writes.iter().any(|w| w.contains("pods/")), "{writes:?}");

@@ -34,16 +34,15 @@ fn families() -> [Vec<Value>; 5] {
         json!({"mode": mode, "nameServer": {"replicas": 1}, "image": {"tag": tag},
             "broker": {"groups": groups, "replicasPerGroup": replicas, "config": config}})
     };
-    let (none, static_key, dynamic_key) = (
-        json!({}),
-        json!({"flushDiskType": "SYNC_FLUSH"}),
-        json!({"fileReservedTime": 48}),
-    );
+    let none = json!({});
+    let static_key = json!({"flushDiskType": "SYNC_FLUSH"});
+    let dynamic_key = json!({"fileReservedTime": 48});
     let example = |text: &str| serde_saphyr::from_str::<Value>(text).unwrap()["spec"].take();
     let sync = example(include_str!(
         "../../../../examples/2m-2s-sync-failover.yaml"
     ));
-    let (mut fixed, mut pair) = (sync.clone(), sync.clone());
+    let mut fixed = sync.clone();
+    let mut pair = sync.clone();
     fixed["broker"].as_object_mut().unwrap().remove("failover");
     fixed["nameServer"]["replicas"] = json!(2);
     pair["broker"]["replicasPerGroup"] = json!(2);
@@ -115,7 +114,8 @@ async fn one_run(family: &[ReferenceCluster], dice: &mut Rng) -> Result<(), Stri
         dice: dice.clone(),
         dead: false,
     });
-    let (mut context, mut seen) = (fake.context(), 0);
+    let mut context = fake.context();
+    let mut seen = 0;
     for _ in 0..DISTURBED {
         if dice.below(8) == 0 {
             last = dice.below(family.len());
@@ -142,7 +142,8 @@ async fn one_run(family: &[ReferenceCluster], dice: &mut Rng) -> Result<(), Stri
     converge(&fake, &fake.context(), "demo").await;
     withdraw_refused(&fake)?;
     converge(&fake, &fake.context(), "demo").await;
-    let (got, end) = (fake.normalized_objects(), &family[last].end);
+    let got = fake.normalized_objects();
+    let end = &family[last].end;
     for (name, object) in end {
         if got.get(name) != Some(object) {
             return Err(format!("{name} is {:#?}, not {object:#}", got.get(name)));

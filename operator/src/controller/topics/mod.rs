@@ -87,7 +87,8 @@ pub async fn run(
     concurrency: u16,
     shutdown: CancellationToken,
 ) {
-    let (mut senders, mut inboxes) = (HashMap::new(), Vec::new());
+    let mut senders = HashMap::new();
+    let mut inboxes = Vec::new();
     for scope in scopes(namespaces) {
         let (sender, inbox) = mpsc::channel(INBOX_CAPACITY);
         senders.extend(scope.map(|namespace| (namespace.to_owned(), sender)));
@@ -189,7 +190,8 @@ fn watch<K: KubeMetadataResource>(
 ) -> impl Stream<Item = MetadataSetKey> + Send + use<K> {
     let mut writer = MetadataCacheWriter::new(&context.metadata, K::KIND, namespace);
     let objects = api::<DeserializeGuard<K>>(context, namespace);
-    let (context, reporter) = (context.clone(), context.clone());
+    let reporter = context.clone();
+    let context = context.clone();
     watcher(objects, watcher::Config::default())
         .default_backoff()
         .then(move |event| report_unreadable(reporter.clone(), event))
@@ -229,10 +231,8 @@ fn watch_records(
 }
 
 fn record_deleted(context: &ReconcileContext, map: &ObjectMeta) -> Option<MetadataSetKey> {
-    let (namespace, cluster) = (
-        map.namespace.as_ref()?,
-        map.labels.as_ref()?.get(LABEL_CLUSTER)?,
-    );
+    let namespace = map.namespace.as_ref()?;
+    let cluster = map.labels.as_ref()?.get(LABEL_CLUSTER)?;
     let keys = [
         set_key::<RocketTopic>(namespace, cluster),
         set_key::<RocketConsumerGroup>(namespace, cluster),
@@ -281,7 +281,8 @@ pub async fn reconcile(
     object: Arc<RocketClusterParseResult>,
     shared: Arc<MetadataReconcileContext>,
 ) -> Result<Action, Error> {
-    let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
+    let namespace = object.namespace().unwrap_or_default();
+    let name = object.name_any();
     let next = match &object.0 {
         Ok(cluster) => reconcile_metadata(cluster, blocked_reason(cluster), &shared).await?,
         // Its known fields are enough to tell its objects why they wait.
@@ -314,7 +315,8 @@ async fn reconcile_metadata(
     if cluster.metadata.deletion_timestamp.is_some() {
         return Ok(RESYNC_INTERVAL);
     }
-    let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
+    let namespace = cluster.namespace().unwrap_or_default();
+    let name = cluster.name_any();
     let context = &shared.context;
     let security = cluster.spec.security.as_ref();
     let has_users = security.is_some_and(|security| security.authentication.is_some());
@@ -338,7 +340,8 @@ async fn reconcile_metadata(
             "the RocketCluster {name} has no users: it needs spec.security.authentication"
         ),
     });
-    let (mut pass, blocker) = (MetadataPass::new(shared, cluster), blocker.as_ref());
+    let mut pass = MetadataPass::new(shared, cluster);
+    let blocker = blocker.as_ref();
     // Users come first: whoever waits for a topic may use it at once.
     let users = pass
         .run::<RocketUser>(blocker.or(no_users.as_ref()))
@@ -356,7 +359,8 @@ async fn report_blocked<K: KubeMetadataResource>(
     objects: &[DesiredMetadata],
     held: &MetadataReconcileBlocker,
 ) -> Result<BTreeSet<String>, Error> {
-    let (mut statuses, time) = (Vec::new(), now());
+    let mut statuses = Vec::new();
+    let time = now();
     for object in objects {
         let is_settled = object.status.as_ref().is_some_and(|status| {
             status.observed_generation == object.generation
@@ -416,7 +420,8 @@ async fn list_resources<K: KubeMetadataResource>(
         for object in &page.items {
             let declared = cache::declared(object);
             if declared.is_none() && object.meta().deletion_timestamp.is_none() {
-                let (kind, name) = (K::KIND.resource(), object.name_any());
+                let kind = K::KIND.resource();
+                let name = object.name_any();
                 tracing::warn!(
                     namespace,
                     kind,
@@ -521,7 +526,8 @@ async fn write_status<K: KubeMetadataResource>(
     object: &DesiredMetadata,
     status: &MetadataResourceStatus,
 ) -> Result<(), Error> {
-    let (cache, before) = (&context.metadata, object.status.as_ref());
+    let cache = &context.metadata;
+    let before = object.status.as_ref();
     // An object that has changed meanwhile gets its status from the next reconcile.
     if !cache.replace_status(key, object, before, Some(status)) {
         return Ok(());
@@ -534,7 +540,9 @@ async fn write_status<K: KubeMetadataResource>(
         && let Some(stalled) = status.stalled()
         && before.and_then(MetadataResourceStatus::stalled).is_none()
     {
-        let (about, reason, note) = (reference(&written), &stalled.reason, &stalled.message);
+        let about = reference(&written);
+        let reason = &stalled.reason;
+        let note = &stalled.message;
         context
             .record_event(&about, EventType::Warning, reason, "Reconcile", note)
             .await;

@@ -104,13 +104,15 @@ impl<'a> MetadataPass<'a> {
         blocker: Option<&MetadataReconcileBlocker>,
     ) -> Result<Duration, Error> {
         let shared = self.shared;
-        let (context, cache) = (&*shared.context, &shared.context.metadata);
+        let context = &*shared.context;
+        let cache = &shared.context.metadata;
         let namespace = self.cluster.namespace().unwrap_or_default();
         let key = set_key::<K>(&namespace, &self.cluster.name_any());
         if cache.is_loading(&key) {
             return Ok(REQUEUE_INTERVAL);
         }
-        let (begun, view) = (Instant::now(), self.view(blocker));
+        let begun = Instant::now();
+        let view = self.view(blocker);
         let (mut names, last) = cache.take_changes(&key);
         let is_burst = names.len() >= BURST_SIZE;
         let last = last.filter(|last| {
@@ -210,8 +212,11 @@ impl<'a> MetadataPass<'a> {
         mut declared: Vec<DesiredMetadata>,
         scope: Option<&BTreeSet<String>>,
     ) -> Result<BTreeSet<String>, Error> {
-        let (shared, cluster, kind) = (self.shared, self.cluster, K::KIND);
-        let (context, masters) = (&*shared.context, &self.masters);
+        let shared = self.shared;
+        let cluster = self.cluster;
+        let kind = K::KIND;
+        let context = &*shared.context;
+        let masters = &self.masters;
         let record = match self.record.take() {
             Some(record) => record,
             None => MetadataRecord::read(context, cluster).await?,
@@ -245,10 +250,8 @@ impl<'a> MetadataPass<'a> {
         let mut brokers = read_brokers(shared, cluster, kind, &declared, &names).await;
         match kind {
             MetadataResourceKind::Topic => {
-                let (placements, rebalanced) = (
-                    &mut recorded.placements,
-                    &cluster.spec.broker.rebalance_topics,
-                );
+                let placements = &mut recorded.placements;
+                let rebalanced = &cluster.spec.broker.rebalance_topics;
                 topics::place_ordered_topics(placements, &declared, &mut brokers, rebalanced);
                 tenants::count_queues(&mut recorded.claims, &declared, &brokers);
             }
@@ -295,7 +298,8 @@ impl<'a> MetadataPass<'a> {
         plan.deletions
             .retain(|planned| !keeps_notes || !planned.brokers.is_empty());
         pending.extend(plan.deletions.iter().map(|planned| planned.name.clone()));
-        let (recorded, known) = (record.of(kind), [&declared[..], &refused]);
+        let recorded = record.of(kind);
+        let known = [&declared[..], &refused];
         let confirmed =
             deletion::confirmed::<K>(context, key, known, &recorded.claims, plan.deletions);
         for planned in confirmed.await? {
@@ -322,7 +326,8 @@ impl<'a> MetadataPass<'a> {
         );
         record.write(context, cluster).await?;
 
-        let (owners, time) = (topics::owners(&declared), now());
+        let owners = topics::owners(&declared);
+        let time = now();
         let status_of = |object: &DesiredMetadata, owners| {
             topics::status(kind, object, owners, &brokers, &failures, &time)
         };

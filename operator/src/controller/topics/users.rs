@@ -485,7 +485,8 @@ impl UserSecretReconciler<'_> {
         origin: &PasswordOrigin,
     ) -> Result<Option<SecretData>, Error> {
         let name = secret.key.1.clone();
-        let (mut data, mut renewal) = (secret.data.clone(), None);
+        let mut data = secret.data.clone();
+        let mut renewal = None;
         match (origin, secret.lacks_renewal(user)) {
             (PasswordOrigin::Provided(password), true) if *password == data[PASSWORD] => {
                 let message = "spec.passwordRenewal waits for another password in the Secret of spec.passwordSecretRef";
@@ -503,7 +504,8 @@ impl UserSecretReconciler<'_> {
         }
         let certified = self.add_connection(user, &mut data);
         if data != secret.data {
-            let (context, metadata) = (&*self.shared.context, ObjectMeta::default());
+            let context = &*self.shared.context;
+            let metadata = ObjectMeta::default();
             secret.replace(context, metadata, data).await?;
         }
         certified.map_err(|problem| secrets::unusable(&name, &problem))?;
@@ -513,7 +515,8 @@ impl UserSecretReconciler<'_> {
     /// Sets the addresses, the CAs and the client certificate. An error says why the last one
     /// cannot be issued; the others are set anyway.
     fn add_connection(&self, user: &DesiredMetadata, data: &mut SecretData) -> Result<(), String> {
-        let (cluster, seconds) = (self.cluster.name_any(), now().0.as_second());
+        let cluster = self.cluster.name_any();
+        let seconds = now().0.as_second();
         data.extend(security::binding(self.cluster.status.as_ref()));
         let issued = match &self.ca {
             _ if !user.options.client_certificate => {

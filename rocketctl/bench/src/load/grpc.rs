@@ -105,7 +105,8 @@ pub(crate) fn run(load: &BenchWorkload, at: SocketAddr) -> Result<BenchLoadRepor
             .collect();
         tokio::time::sleep(load.warmup).await;
         let own = std::process::id();
-        let (own_cpu, broker_cpu) = (process::cpu_seconds(own)?, cpu_of(&load.broker_pids)?);
+        let own_cpu = process::cpu_seconds(own)?;
+        let broker_cpu = cpu_of(&load.broker_pids)?;
         *shared.stats.lock() = LoadGeneratorStats::new()?;
         let from = Instant::now();
         let _ = tokio::time::timeout(load.duration, shared.limit_reached.notified()).await;
@@ -183,7 +184,8 @@ impl GrpcBenchWorker {
 
     /// Receives messages and acknowledges them, with all calls in flight at once.
     async fn receive(&self, count: u32, acks_per_call: usize) -> Result<u64> {
-        let (group, topic) = (&self.consumer_group, &self.topic);
+        let group = &self.consumer_group;
+        let topic = &self.topic;
         let request = receive_request(group, topic, i32::try_from(count)?);
         let responses: Vec<ReceiveMessageResponse> =
             self.client.call("ReceiveMessage", &request).await?;
@@ -336,7 +338,8 @@ impl GrpcBenchClient {
         let response = response.await?;
         let refused = failure_reason(response.headers());
         let mut body = response.into_body();
-        let (mut bytes, mut responses) = (BytesMut::new(), Vec::new());
+        let mut bytes = BytesMut::new();
+        let mut responses = Vec::new();
         while let Some(part) = body.data().await {
             let part = part?;
             body.flow_control().release_capacity(part.len())?;

@@ -194,7 +194,8 @@ impl PubSubStats {
     /// Completes a report when nothing more is waited for. What is still missing is a failure.
     pub(super) fn with_failures(&mut self, report: BenchLoadReport) -> BenchLoadReport {
         if !self.is_idle() {
-            let (responses, deliveries) = (self.unanswered, self.undelivered);
+            let responses = self.unanswered;
+            let deliveries = self.undelivered;
             let missing = anyhow!("{responses} responses and {deliveries} deliveries are missing");
             self.sends.add(Err(missing), 0);
         }
@@ -341,7 +342,8 @@ impl<'a> PubSubGenerator<'a> {
             key,
             tag,
         } = PubSubMessage::new(number, self.topics.len(), self.load.queues);
-        let (topic, born) = (&self.topics[topic], unix_ms());
+        let topic = &self.topics[topic];
+        let born = unix_ms();
         let fields = format_args!(
             r#""a":"bench","b":"{topic}","c":"TBW102","d":"4","e":"{queue}","f":"0","g":"{born}","h":"0","i":"KEYS\u0001order-{key}\u0002UNIQ_KEY\u00017F000001{born:016X}{number:08X}\u0002WAIT\u0001true\u0002TAGS\u0001t{tag}","j":"0","k":"false","m":"false""#
         );
@@ -373,8 +375,10 @@ impl<'a> PubSubGenerator<'a> {
     fn receive(&mut self, index: usize) -> Result<()> {
         let connection = &mut self.connections[index];
         connection.read()?;
-        let (input, end) = (std::mem::take(&mut connection.input), connection.input_len);
-        let (now, mut at) = (Instant::now(), 0);
+        let input = std::mem::take(&mut connection.input);
+        let end = connection.input_len;
+        let now = Instant::now();
+        let mut at = 0;
         while let Some((response, used)) = BenchResponseView::take(&input[at..end])? {
             at += used;
             if index < self.load.connections {
@@ -425,8 +429,10 @@ impl<'a> PubSubGenerator<'a> {
             .field(field)
             .with_context(|| format!("no {field} in {}", response.remark()))?;
         own.offset = Some(offset);
-        let (topic, queue) = (&self.topics[own.topic], own.queue);
-        let (prefix, group) = (&self.load.consumer_group, own.consumer_group);
+        let topic = &self.topics[own.topic];
+        let queue = own.queue;
+        let prefix = &self.load.consumer_group;
+        let group = own.consumer_group;
         let fields = format_args!(
             r#""consumerGroup":"{prefix}{group}","topic":"{topic}","queueId":"{queue}","queueOffset":"{offset}","maxMsgNums":"32","sysFlag":"{PULL_FLAGS}","commitOffset":"{offset}","suspendTimeoutMillis":"{LONG_POLL_MS}","subscription":"*","subVersion":"0","expressionType":"TAG""#
         );

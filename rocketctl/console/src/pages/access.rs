@@ -130,7 +130,8 @@ mod tests {
             };
             user_settings(vec![user], Vec::new())
         };
-        let (on, off) = (table("enable"), table("disable"));
+        let on = table("enable");
+        let off = table("disable");
         let [a, b, c] = ["a", "b", "c"].map(str::to_owned);
         let rows = user_rows(&["clerk".to_owned()], &[(&a, &on), (&b, &off), (&c, &on)]);
         let seen = rows

@@ -57,7 +57,8 @@ mod tests {
             lite_topic_count: 3,
             ..GetParentTopicInfoResponseBody::default()
         };
-        let (never, hourly) = (broker(-1), broker(60));
+        let never = broker(-1);
+        let hourly = broker(60);
         let both = summary(&[Some(&never), Some(&hourly)], Vec::new());
         assert_eq!((both.count, both.expiration_ms), (Some(6), Some(3_600_000)));
         let one = summary(&[Some(&never), None], Vec::new());

@@ -133,7 +133,9 @@ fn escape_control_chars(text: &str) -> String {
 fn indent(json: &str, most: usize) -> Option<String> {
     const MAX_DEPTH: usize = 64;
     let mut out = String::with_capacity(json.len() * 2);
-    let (mut depth, mut in_text, mut escaped) = (0_usize, false, false);
+    let mut depth = 0_usize;
+    let mut in_text = false;
+    let mut escaped = false;
     let mut letters = json.chars().peekable();
     let line = |out: &mut String, depth: usize| {
         out.push('\n');
@@ -309,7 +311,8 @@ mod tests {
     #[test]
     fn json_that_indentation_makes_far_too_long_stays_as_it_is() {
         // As deep as serde_json reads, with many short values at the end.
-        let (depth, values) = (100, vec!["1"; 5_000].join(","));
+        let depth = 100;
+        let values = vec!["1"; 5_000].join(",");
         let text = format!("{}{values}{}", "[".repeat(depth), "]".repeat(depth));
         let shown = body(&message(text.as_bytes()), "", MAX_DISPLAY_BYTES);
         assert_eq!((shown.form, shown.text == text), ("json", true));

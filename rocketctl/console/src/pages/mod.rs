@@ -85,7 +85,8 @@ pub(crate) fn paginate(
 
 /// Change of a counter per second; `None` if the counter was reset or no time has passed.
 pub(crate) fn rate(before: (i64, i64), now: (i64, i64)) -> Option<f64> {
-    let (seconds, change) = ((now.0 - before.0) as f64 / 1000.0, now.1 - before.1);
+    let seconds = (now.0 - before.0) as f64 / 1000.0;
+    let change = now.1 - before.1;
     (seconds >= 0.5 && change >= 0).then(|| change as f64 / seconds)
 }
 

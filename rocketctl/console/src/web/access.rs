@@ -66,7 +66,8 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
     });
     let known = join_all(asked).await;
     let mut missing = admin::UnresponsiveBrokers::default();
-    let (mut brokers, mut without_authentication) = (Vec::new(), Vec::new());
+    let mut brokers = Vec::new();
+    let mut without_authentication = Vec::new();
     for ((broker, _), (users, topics, groups, report, open)) in masters.iter().zip(&known) {
         if users.value.is_none() || topics.value.is_none() || groups.value.is_none() {
             missing.add(

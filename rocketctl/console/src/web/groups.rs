@@ -263,7 +263,8 @@ pub(super) async fn preview_reset(
 }
 
 pub(super) async fn reset(Path(group): Path<String>, change: ClusterChangeFormRequest) -> Response {
-    let (topic, visit) = (change.get("topic"), &change.context);
+    let topic = change.get("topic");
+    let visit = &change.context;
     let Some(place) = reset_target(change.get("to"), visit.locale()) else {
         return ConsolePageError::no_time().show(visit);
     };

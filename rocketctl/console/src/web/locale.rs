@@ -97,7 +97,8 @@ fn rounded(number: f64) -> String {
 
 fn bytes(number: f64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let (mut number, mut unit) = (number, 0);
+    let mut number = number;
+    let mut unit = 0;
     while number >= 1024.0 && unit + 1 < UNITS.len() {
         (number, unit) = (number / 1024.0, unit + 1);
     }
@@ -115,7 +116,8 @@ fn line(points: &Value) -> Option<String> {
         Some((part(0)?, part(1)?))
     };
     let points: Vec<(f64, f64)> = points.try_iter().ok()?.filter_map(pair).collect();
-    let (first, last) = (points.first()?.0, points.last()?.0);
+    let first = points.first()?.0;
+    let last = points.last()?.0;
     let most = points.iter().map(|point| point.1).fold(1.0, f64::max);
     let place = |(at, value): &(f64, f64)| {
         let x = (at - first) / (last - first).max(1.0) * 240.0;
@@ -256,7 +258,8 @@ impl DisplayLocale {
         // Both forms side by side: how long ago, and when.
         add("when", |reader, value| {
             let ms = i64::try_from(value.clone()).ok()?;
-            let (ago, exact) = (reader.ago(ms), reader.exact(ms)?);
+            let ago = reader.ago(ms);
+            let exact = reader.exact(ms)?;
             Some(Value::from_safe_string(format!(
                 r#"<span class="when">{ago} <time>{exact}</time></span>"#
             )))

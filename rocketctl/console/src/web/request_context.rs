@@ -281,10 +281,8 @@ impl ConsoleRequestContext {
     ) -> Result<String, minijinja::Error> {
         let mut templates = self.app.templates.0.clone();
         self.locale.add_to(&mut templates);
-        let (target, query) = (
-            format!("{}{}", self.path_prefix, self.path),
-            self.query.clone(),
-        );
+        let target = format!("{}{}", self.path_prefix, self.path);
+        let query = self.query.clone();
         // The address of this page with other parameters; an empty one is removed.
         templates.add_function(
             "here",

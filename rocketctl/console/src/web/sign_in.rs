@@ -304,7 +304,8 @@ pub(super) async fn log_in(
         Ok(form) => form,
         Err(problem) => return problem.show(&visit),
     };
-    let (user, to) = (form.exact("user").trim(), form.exact("to"));
+    let user = form.exact("user").trim();
+    let to = form.exact("to");
     match authenticate(&app, credentials(user, form.exact("password"))).await {
         Ok((key, _)) => {
             let mut response = visit.redirect(to);

@@ -226,7 +226,8 @@ pub(super) async fn delete(Path(name): Path<String>, change: ClusterChangeFormRe
         return ConsolePageError::bad_request("Type the name of the topic to delete it.")
             .show(&change.context);
     }
-    let (cache, admin) = (change.reader(), change.context.cluster.admin());
+    let cache = change.reader();
+    let admin = change.context.cluster.admin();
     let masters = match cache.masters().await {
         Ok(masters) => masters,
         Err(why) => return ConsolePageError::offline(why).show(&change.context),
@@ -279,7 +280,8 @@ async fn plan(
     name: &str,
     masters: &BTreeMap<String, String>,
 ) -> Result<Vec<BrokerTopicConfigDiff>, ConsolePageError> {
-    let (patch, addresses) = (settings(change)?, Vec::from_iter(masters.values().cloned()));
+    let patch = settings(change)?;
+    let addresses = Vec::from_iter(masters.values().cloned());
     let default = TopicConfig::new(name, DEFAULT_QUEUES, PERM_READ | PERM_WRITE);
     let admin = change.context.cluster.admin();
     let planned = admin.plan_topic_patch(&addresses, &default, &patch).await;

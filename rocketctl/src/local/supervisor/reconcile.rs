@@ -155,7 +155,8 @@ impl LocalClusterSupervisor {
         observed: &ObservedCluster,
     ) -> Option<String> {
         desired_pods(cluster).into_iter().find_map(|desired| {
-            let (pod, handle) = (observed.pod(&desired.pod)?, self.pods.get(&desired.pod)?);
+            let pod = observed.pod(&desired.pod)?;
+            let handle = self.pods.get(&desired.pod)?;
             let lacks_keys = pod.server.is_none() && handle.spec_at_start != handle.pod;
             (pod.revision.is_none() || lacks_keys).then_some(desired.pod)
         })
@@ -190,10 +191,8 @@ impl LocalClusterSupervisor {
     ) -> Result<AuthAndTlsRolloutStep> {
         let mut cluster = manifest.cluster.clone();
         cluster.security = effective_security(&cluster, observed);
-        let (path, users) = (
-            &self.directory.path,
-            manifest.topics_groups_and_users.users(),
-        );
+        let path = &self.directory.path;
+        let users = manifest.topics_groups_and_users.users();
         let now = jiff::Timestamp::now().as_second();
         let secrets = secrets::prepare(path, &cluster, &manifest.secrets, &users, now, true)?;
         let access = LocalClusterCredentialPaths::new(path, &cluster.name, &cluster.security);
@@ -309,7 +308,8 @@ impl LocalClusterSupervisor {
         plan: &ReconcilePlan,
         secrets: &KubeSecretsByName,
     ) -> Result<bool> {
-        let (directory, broker) = (&self.directory, &plan.cluster.broker);
+        let directory = &self.directory;
+        let broker = &plan.cluster.broker;
         let mut addresses = self.addresses()?;
         let local = local_plan::plan(&plan.objects, secrets, &mut addresses, &directory.path)?;
         let desired: Vec<_> = local.pods.into_iter().map(Arc::new).collect();

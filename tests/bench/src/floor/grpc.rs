@@ -46,7 +46,8 @@ pub(super) fn run(listen: SocketAddr, log: File) -> Result<()> {
     LocalSet::new().block_on(&runtime, async {
         let listener = TcpListener::bind(listen).await?;
         loop {
-            let (socket, broker) = (listener.accept().await?.0, Rc::clone(&broker));
+            let socket = listener.accept().await?.0;
+            let broker = Rc::clone(&broker);
             socket.set_nodelay(true)?;
             spawn_local(async move {
                 let mut builder = h2::server::Builder::new();

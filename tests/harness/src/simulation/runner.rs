@@ -57,7 +57,8 @@ pub fn selected_seeds(default: Range<u64>) -> Range<u64> {
 /// Fails with the log of the first seed that fails, and the reasons of all.
 pub fn run_seeds(seeds: Range<u64>, history: fn(u64)) {
     let test = enter(history);
-    let (seeds, failures) = (Mutex::new(seeds), Mutex::new(BTreeMap::new()));
+    let seeds = Mutex::new(seeds);
+    let failures = Mutex::new(BTreeMap::new());
     let next_seed = || seeds.lock().unwrap().next();
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
@@ -87,7 +88,8 @@ pub fn run_seeds(seeds: Range<u64>, history: fn(u64)) {
 pub fn replay_seeds(seeds: Range<u64>, history: fn(u64)) {
     let test = enter(history);
     for seed in seeds {
-        let (first, second) = (run_child(&test, seed), run_child(&test, seed));
+        let first = run_child(&test, seed);
+        let second = run_child(&test, seed);
         let difference = first.lines().zip(second.lines()).find(|(a, b)| a != b);
         assert_eq!(difference, None, "seed {seed}");
         assert_eq!(first.len(), second.len(), "seed {seed}");

@@ -23,11 +23,13 @@ impl SimulatedServer {
         proxies: &[(SocketAddr, SocketAddr)],
         start: impl Future<Output = impl FnOnce() -> F + Send> + Send + 'static,
     ) -> Self {
-        let (process, sigterm) = (Host::current().start_process(), Arc::new(Notify::new()));
+        let process = Host::current().start_process();
+        let sigterm = Arc::new(Notify::new());
         for &(target, proxy) in proxies {
             process.redirect(target, proxy);
         }
-        let (own, signal) = (process.clone(), Arc::clone(&sigterm));
+        let own = process.clone();
+        let signal = Arc::clone(&sigterm);
         let (started, has_started) = oneshot::channel();
         let main = process.spawn(async move {
             let shutdown = start.await;

@@ -50,7 +50,8 @@ impl SqlLikePattern {
 
     pub(super) fn matches(&self, text: &[u8]) -> bool {
         let pieces = &self.0;
-        let (mut at, mut piece) = (0, 0);
+        let mut at = 0;
+        let mut piece = 0;
         // Where to go on when the text behind the last `%` does not fit: one byte later.
         let mut retry = None;
         loop {

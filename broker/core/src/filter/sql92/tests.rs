@@ -172,7 +172,8 @@ enum ReferenceCondition {
 }
 
 fn tenths(value: i64) -> String {
-    let (sign, value) = (if value < 0 { "-" } else { "" }, value.abs());
+    let sign = if value < 0 { "-" } else { "" };
+    let value = value.abs();
     match value % 10 {
         0 => format!("{sign}{}", value / 10),
         tenth => format!("{sign}{}.{tenth}", value / 10),
@@ -190,7 +191,8 @@ impl ReferenceCondition {
             Self::Text(name, true, value) => format!("{name} <> '{value}'"),
             Self::Text(name, false, value) => format!("{name}='{value}'"),
             Self::Between(name, low, high, n) => {
-                let (low, high) = (tenths(*low), tenths(*high));
+                let low = tenths(*low);
+                let high = tenths(*high);
                 format!("{name} {}between {low} and {high}", not(*n))
             }
             Self::In(name, values, n) => {

@@ -387,7 +387,8 @@ impl SubscriptionGroupTables {
     }
 
     fn put(&mut self, group: &SubscriptionGroupStateLogRow) {
-        let (name, config) = (&group.config.group_name, Arc::new(group.config.clone()));
+        let name = &group.config.group_name;
+        let config = Arc::new(group.config.clone());
         self.groups.insert(name.clone(), config);
         self.forbidden_bits_by_group_topic.remove(name);
         if !group.forbidden.is_empty() {

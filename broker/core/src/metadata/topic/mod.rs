@@ -401,7 +401,8 @@ impl TopicConfigManager {
     pub fn light_queue(&self, topic: &str) -> Option<Arc<Topic>> {
         (self.serves_light_queues && store::is_light_queue(topic)).then(|| {
             let mut topic = Topic::new(TopicConfig::new(topic, 1, perm::READ | perm::WRITE), None);
-            let (table, lite) = (self.table.load(), lite::parse_queue_name(topic.name()));
+            let table = self.table.load();
+            let lite = lite::parse_queue_name(topic.name());
             if let Some(parent) = lite.and_then(|(parent, _)| table.get(parent)) {
                 topic.config.perm &= parent.config.perm;
                 topic.quota.clone_from(&parent.quota);
@@ -781,7 +782,8 @@ impl TopicConfigManager {
             .fetch_or(is_needed, Ordering::Relaxed)
             || is_needed
         {
-            let (path, table) = (mapping_file::path(&self.path), Arc::clone(&table));
+            let path = mapping_file::path(&self.path);
+            let table = Arc::clone(&table);
             self.config_writer
                 .save_later(path, move || mapping_file::encode(&table));
         }

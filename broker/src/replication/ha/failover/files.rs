@@ -205,7 +205,8 @@ fn read<T: Default, E: std::fmt::Display>(
 /// Keeps a spare file whose space the next write can use. A member with a full disk must still begin
 /// an epoch if it has the only complete log, so that the others can copy that.
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let (directory, spare) = (path.parent().unwrap_or(Path::new(".")), spare_path(path));
+    let directory = path.parent().unwrap_or(Path::new("."));
+    let spare = spare_path(path);
     let replace_with_spare = || {
         let mut file = File::options().write(true).open(&spare)?;
         file.write_all(bytes)?;
@@ -246,8 +247,10 @@ pub(super) fn keep_truncated(
         fs::remove_file(path)?;
     }
     let path = directory.join(format!("{epoch:010}-{:020}", range.start));
-    let (mut file, mut bytes) = (File::create(&path)?, Vec::new());
-    let (mut at, end) = (range.start, range.end.min(range.start + MAX_KEPT_BYTES));
+    let mut file = File::create(&path)?;
+    let mut bytes = Vec::new();
+    let mut at = range.start;
+    let end = range.end.min(range.start + MAX_KEPT_BYTES);
     while at < end {
         bytes.clear();
         let max = (end - at).min(COPY_BYTES) as usize;

@@ -50,9 +50,11 @@ struct HeartbeatRelayRoute {
 /// Sends heartbeats until the broker stops: in intervals, and at once after an event.
 pub(super) async fn run(failover: &ControllerModeFailoverService) {
     let broker = &failover.broker;
-    let (store, clock) = (&broker.store, &broker.node.clock);
+    let store = &broker.store;
+    let clock = &broker.node.clock;
     let mut health = CommitLogHealthMonitor::new(&broker.node.settings, Instant::now());
-    let (mut route, mut log_throttle) = (ControllerLeaderRoute::default(), LogThrottle::default());
+    let mut route = ControllerLeaderRoute::default();
+    let mut log_throttle = LogThrottle::default();
     let mut answered_at = clock.monotonic();
     let registration = broker.node.registrar.state();
     let unregistered_limit =
@@ -66,10 +68,8 @@ pub(super) async fn run(failover: &ControllerModeFailoverService) {
             && clock.monotonic() - unregistered_since < unregistered_limit
             && broker.node.phase() as u8 <= BrokerLifecyclePhase::Running as u8;
         let replicas = usize::try_from(broker.node.config().total_replicas).unwrap_or(1);
-        let (log, sent_at) = (
-            store.min_phy_offset()..store.written_offset(),
-            clock.monotonic(),
-        );
+        let log = store.min_phy_offset()..store.written_offset();
+        let sent_at = clock.monotonic();
         let report = failover.member().report(log, replicas, may_lead, sent_at);
         failover.refresh();
         match send(failover, &mut route, &report).await {

@@ -54,7 +54,8 @@ impl ControllerModeFailoverService {
     /// Reads the member's files and closes the log for appends. Returns `None` for a broker with a
     /// fixed role, whose files from controller mode it removes.
     pub(crate) fn prepare(broker: &Arc<BrokerState>) -> io::Result<Option<Self>> {
-        let (node, config) = (&broker.node, &broker.node.settings.raw_config);
+        let node = &broker.node;
+        let config = &broker.node.settings.raw_config;
         let mut files = ReplicaStateFiles::new(&node.settings);
         if !config.enable_controller_mode {
             return files.remove().map(|()| None);
@@ -145,7 +146,8 @@ impl ControllerModeFailoverService {
 
     /// On a slave: takes the confirm mark of the master of this epoch.
     pub(super) fn master_confirmed(&self, epoch: u64, confirm: u64) {
-        let (store, role) = (&self.broker.store, &self.broker.node.role);
+        let store = &self.broker.store;
+        let role = &self.broker.node.role;
         store.advance_confirm(confirm);
         let mut member = self.member();
         member.master_confirmed(epoch, confirm, store.written_offset());
@@ -165,7 +167,8 @@ impl ControllerModeFailoverService {
         if self.files.try_lock().is_some_and(is_saved) {
             return Ok(());
         }
-        let (files, shared) = (Arc::clone(&self.files), Arc::clone(&self.replica_state));
+        let files = Arc::clone(&self.files);
+        let shared = Arc::clone(&self.replica_state);
         spawn_blocking(move || Self::save_blocking(&files, &shared)).await?
     }
 
@@ -211,7 +214,8 @@ impl ControllerModeFailoverService {
     pub(super) async fn keep_truncated(&self, range: Range<u64>) {
         let epoch = self.member().last_report().seen_epoch;
         let broker = Arc::clone(&self.broker);
-        let (at, bytes) = (range.start, range.end - range.start);
+        let at = range.start;
+        let bytes = range.end - range.start;
         let kept = spawn_blocking(move || {
             let root = &broker.node.settings.store_root;
             retry_on_shortage(|| files::keep_truncated(&broker.store, root, epoch, range.clone()))
@@ -225,7 +229,8 @@ impl ControllerModeFailoverService {
 
     /// Lets the member decide, and publishes the result.
     pub(super) fn refresh(&self) {
-        let (store, now) = (&self.broker.store, self.now());
+        let store = &self.broker.store;
+        let now = self.now();
         let (assignment, activity) = {
             let member = self.member();
             (member.assignment(), member.last_report().activity)
@@ -279,7 +284,8 @@ impl ControllerModeFailoverService {
         let (result, marks) = {
             let mut member = self.member();
             let slaves = member.tracker(epoch)?;
-            let (result, mut marks) = (change(slaves), slaves.marks(required_replicas(&config)));
+            let result = change(slaves);
+            let mut marks = slaves.marks(required_replicas(&config));
             marks.has_enough_in_sync_replicas &= !member.is_isolated(self.now());
             (result, marks)
         };
@@ -304,7 +310,8 @@ impl ControllerModeFailoverService {
     /// On a master: whether a member could be elected that lacks acknowledged messages before
     /// `end`.
     pub(super) fn could_lose(&self, end: u64) -> bool {
-        let (config, mut member) = (self.broker.node.config(), self.member());
+        let config = self.broker.node.config();
+        let mut member = self.member();
         let epoch = member.leading_epoch();
         !is_synchronous(&config) && epoch.is_some_and(|epoch| !member.is_replicated(epoch, end))
     }

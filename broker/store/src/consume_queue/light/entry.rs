@@ -267,7 +267,8 @@ impl<'a> LightQueueJournalEntry<'a> {
             return None;
         }
         let mut fields = JournalEntryFieldReader(content.get(2..content.len().checked_sub(2)?)?);
-        let ([kind], log_point) = (fields.take()?, LightQueueJournalOrderKey(fields.u64()?));
+        let [kind] = fields.take()?;
+        let log_point = LightQueueJournalOrderKey(fields.u64()?);
         let change = match kind {
             1 | 2 => {
                 let queue_offset = fields.i64().filter(|n| (0..i64::MAX).contains(n))?;
@@ -367,7 +368,9 @@ mod tests {
     fn a_search_takes_at_most_fifteen_steps_on_each_level() {
         let end = 16_i64.pow(5) - 1;
         for target in (0..end).step_by(997) {
-            let (mut at, mut links, mut steps) = (end, LEVELS, 0);
+            let mut at = end;
+            let mut links = LEVELS;
+            let mut steps = 0;
             while at != target {
                 at = best_link(at, &vec![0; links], target).unwrap().1;
                 (links, steps) = (levels(at), steps + 1);

@@ -55,7 +55,8 @@ impl LightQueueJournal {
     /// Opens the files up to the first gap. The caller must [cut](Self::cut) the journal at its
     /// last valid entry. The directory is created with the first file.
     pub(super) fn open(dir: PathBuf, file_size: u64, disk: Arc<dyn Disk>) -> io::Result<Self> {
-        let (mut files, mut end) = (BTreeMap::new(), None);
+        let mut files = BTreeMap::new();
+        let mut end = None;
         for base in numbered_files(&dir)? {
             let path = dir.join(file_name(base));
             if end.is_some_and(|end| end != base) {
@@ -211,10 +212,8 @@ impl LightQueueJournal {
     /// Makes everything written so far durable.
     pub(super) fn sync(&self) -> Result<(), StoreError> {
         let mut progress = self.watermarks.lock();
-        let (files, mut end) = (
-            self.files_by_start_position.read().clone(),
-            progress.written_position,
-        );
+        let files = self.files_by_start_position.read().clone();
+        let mut end = progress.written_position;
         for (base, file) in files.iter().rev() {
             if end <= progress.synced_position {
                 break;
@@ -299,7 +298,8 @@ pub(super) fn scan(
     const { assert!(SCAN_BYTES >= MAX_ENTRY) };
     let mut buffer = vec![0; SCAN_BYTES];
     loop {
-        let (start, n) = (position, read(position, &mut buffer)?);
+        let start = position;
+        let n = read(position, &mut buffer)?;
         while let Some((entry, length)) =
             LightQueueJournalEntry::decode(&buffer[(position - start) as usize..n])
         {

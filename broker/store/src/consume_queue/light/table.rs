@@ -140,7 +140,8 @@ impl LightQueueIndex {
         let write = || -> Result<LightQueueSnapshotJournalPositions, StoreError> {
             journal.write()?;
             let file = File::create(&path).map_err(journal.error("create"))?;
-            let (mut bytes, mut length) = (Vec::new(), 0);
+            let mut bytes = Vec::new();
+            let mut length = 0;
             let mut flush = |bytes: &mut Vec<u8>| {
                 let written = write_all_at(&*journal.disk, &file, bytes, length);
                 length += bytes.len() as u64;
@@ -201,7 +202,8 @@ impl LightQueueIndex {
     /// that have only such units. The work depends on the number of deleted messages alone.
     pub(crate) fn expire(&self, log_min: u64) -> Result<(), StoreError> {
         let mut table = self.snapshot_progress.lock();
-        let (end, mut is_behind) = (self.journal.end(), false);
+        let end = self.journal.end();
+        let mut is_behind = false;
         table.expired_until_journal_position =
             self.scan_journal(table.expired_until_journal_position, |_, entry| {
                 let position = entry.commit_log_point.position();

@@ -332,7 +332,8 @@ impl SafetyGate<'_> {
         let Some(group) = self.group(wanted.group) else {
             return Ok(());
         };
-        let (name, id) = (&group.name, names::member_id(wanted.ordinal));
+        let name = &group.name;
+        let id = names::member_id(wanted.ordinal);
         let why = match (&group.elected, &group.failover) {
             (Some(elected), _) => {
                 let (left, needed) = elected.quorum_without(&id);
@@ -362,7 +363,8 @@ impl SafetyGate<'_> {
     /// A name server that has restarted is ready before it has joined the controller again.
     /// `outdated` ones may not have a controller yet.
     pub(super) fn keeps_controller(&self, outdated: &[OutdatedPod]) -> Result<(), StepBlocker> {
-        let (cluster, observed) = (self.cluster, self.observed);
+        let cluster = self.cluster;
+        let observed = self.observed;
         // Without a leader there is no majority to keep.
         let Some((joined, _)) = observed.controller() else {
             return Ok(());

@@ -64,7 +64,8 @@ impl SafetyGate<'_> {
 
     /// The group has never taken messages, and its master, if it runs, knows of none.
     pub(super) fn was_never_open(&self, group: i32) -> Result<(), StepBlocker> {
-        let (cluster, observed) = (self.cluster, self.observed);
+        let cluster = self.cluster;
+        let observed = self.observed;
         if recorded_close_reason(cluster, observed, group) == Some(BrokerGroupCloseReason::New)
             && remaining_backlog(cluster, observed, group).is_none_or(|left| left.messages() == 0)
         {
@@ -75,7 +76,8 @@ impl SafetyGate<'_> {
 
     /// The user has given up this very loss of the group, and it is more than a restart.
     pub(super) fn is_given_up(&self, group: i32) -> Result<(), StepBlocker> {
-        let (cluster, observed) = (self.cluster, self.observed);
+        let cluster = self.cluster;
+        let observed = self.observed;
         let is_gone = lost::absent_since(cluster, observed, group).is_some_and(|since| {
             observed.now.duration_since(since).as_secs() >= MIN_ABSENCE_SECONDS
         });
@@ -88,7 +90,8 @@ impl SafetyGate<'_> {
     /// The brokers that stay have everything, and the master does not need this slave. The reason
     /// completes "it goes when".
     pub(super) fn can_spare_slave(&self, group: &ObservedBrokerGroup) -> Result<(), StepBlocker> {
-        let (cluster, observed) = (self.cluster, self.observed);
+        let cluster = self.cluster;
+        let observed = self.observed;
         let caught_up = |staying: &[i32]| match group.first_behind(staying) {
             Some(behind) => StepRisk::LastCopy.waits(format!("{behind} has caught up")),
             None => Ok(()),
@@ -231,7 +234,9 @@ impl SafetyGate<'_> {
         wanted: &DesiredPod,
         pod: &ObservedPod,
     ) -> Result<(), StepBlocker> {
-        let (cluster, observed, set) = (self.cluster, self.observed, &wanted.stateful_set);
+        let cluster = self.cluster;
+        let observed = self.observed;
+        let set = &wanted.stateful_set;
         let templates = observed
             .stateful_set(set)
             .and_then(|set| set.spec.as_ref()?.volume_claim_templates.as_deref());
@@ -258,7 +263,8 @@ impl SafetyGate<'_> {
         pod: &ObservedPod,
         hands_over: bool,
     ) -> Result<(), StepBlocker> {
-        let (observed, risk) = (self.observed, StepRisk::LastCopy);
+        let observed = self.observed;
+        let risk = StepRisk::LastCopy;
         let group = self.group(wanted.group);
         let Some(group) = group.filter(|_| wanted.component == ClusterComponent::Broker) else {
             return risk.waits("a name server copies nothing from others");

@@ -19,7 +19,8 @@ fn reconcile(cluster: &ValidatedClusterSpec, observed: &mut ObservedCluster) -> 
 
 /// A cluster that was healthy with one spec, and whose pods all have another one now.
 fn changed(before: Value, after: Value) -> (ValidatedClusterSpec, ObservedCluster) {
-    let (before, after) = (cluster(before), cluster(after));
+    let before = cluster(before);
+    let after = cluster(after);
     let mut observed = healthy(&after);
     copy_rollout(&plan(&before, &healthy(&before)), &mut observed);
     (after, observed)
@@ -45,10 +46,8 @@ fn a_rollback_restores_the_digests_of_broker_and_sidecar() {
         spec["image"] = json!({"tag": "1", "digests": {"broker": broker, "tools": tools}});
         cluster(spec)
     };
-    let (good, mut bad) = (
-        pinned("sha256:1", "sha256:2"),
-        pinned("sha256:3", "sha256:4"),
-    );
+    let good = pinned("sha256:1", "sha256:2");
+    let mut bad = pinned("sha256:3", "sha256:4");
     RevertibleSettings::of(&good, ClusterComponent::Broker)
         .restore(&mut bad, ClusterComponent::Broker);
     assert_eq!(bad.broker, good.broker);

@@ -113,7 +113,8 @@ fn permission(plan: &ReconcilePlan, pod: &str) -> bool {
 
 #[test]
 fn what_only_the_last_group_has_is_created_elsewhere_before_it_is_closed() {
-    let (three, two) = (groups(3, json!({})), groups(2, json!({})));
+    let three = groups(3, json!({}));
+    let two = groups(2, json!({}));
     for (topics, expected) in [
         // There are enough queues.
         ([&["a:4"][..], &["a:4"], &["a:8"]], &[][..]),
@@ -393,7 +394,8 @@ fn volumes_follow_the_rule_for_scaling_only_when_their_group_is_drained() {
 
 #[test]
 fn a_new_group_is_closed_until_it_has_all_topics_but_the_ordered_ones() {
-    let (two, three) = (groups(2, json!({})), groups(3, json!({})));
+    let two = groups(2, json!({}));
+    let three = groups(3, json!({}));
     // A new cluster begins with all groups open.
     let new = plan(&three, &ObservedCluster::default());
     assert!(permission(&new, "demo-broker-2-0"));
@@ -580,10 +582,8 @@ fn lists_of_order_topics_follow_the_groups() {
         let got = corrected_order_conf(list, leaving, &queues(others));
         assert_eq!(got.as_deref(), expected, "{list} without {leaving:?}");
     }
-    let (three, two) = (
-        groups(3, json!({})),
-        groups(2, json!({"rebalanceTopics": ["k"]})),
-    );
+    let three = groups(3, json!({}));
+    let two = groups(2, json!({"rebalanceTopics": ["k"]}));
     let mut seen = observed(&three, &[&["!k:4"], &["!k:4"], &["!k:4"]]);
     let name_server = seen
         .pods
@@ -702,7 +702,8 @@ fn an_entry_that_is_older_than_the_loss_gives_up_no_group() {
 
 #[test]
 fn only_an_uninterrupted_absence_of_this_groups_master_counts() {
-    let (smaller, given_up) = (groups(1, json!({})), with_lost_entry(1));
+    let smaller = groups(1, json!({}));
+    let given_up = with_lost_entry(1);
     let mut absent = observed(&groups(2, json!({})), &[&[], &[]]);
     let master = absent.pods.pop().unwrap();
     reconcile_after(0, &smaller, &mut absent);

@@ -95,7 +95,8 @@ fn half_of_the_groups_lose_a_broker_at_once_and_a_quarter_their_master() {
             "{:?}: {rounds:#?}",
             cluster.mode
         );
-        let (mut masters_before, mut slaves_before) = (0, 0);
+        let mut masters_before = 0;
+        let mut slaves_before = 0;
         for round in rounds.iter().filter(|round| round[0].contains("broker")) {
             let groups: BTreeSet<i32> = round.iter().filter_map(|p| names::group_of(p)).collect();
             assert_eq!(groups.len(), round.len(), "{round:?}");

@@ -130,7 +130,8 @@ proptest! {
             (MetadataResourceKind::ConsumerGroup, declare::<RocketConsumerGroup>),
             (MetadataResourceKind::User, declare::<RocketUser>),
         ] {
-            let (mut claims, mut table) = (TenantClaims::new(), BTreeMap::new());
+            let mut claims = TenantClaims::new();
+            let mut table = BTreeMap::new();
             for specs in &rounds {
                 let mut objects = Vec::from_iter(specs.iter().enumerate().map(|(at, spec)| {
                     declare(if at % 6 == 5 { "stranger" } else { "one" }, at, spec)

@@ -457,7 +457,8 @@ impl History {
 
     pub(super) async fn happen(&mut self, event: HistoryEvent) -> Checked {
         let brokers = self.brokers();
-        let (broker, object) = (self.pick(&brokers), self.pick(&OBJECTS).unwrap());
+        let broker = self.pick(&brokers);
+        let object = self.pick(&OBJECTS).unwrap();
         self.log.push(format!("{event:?}"));
         match (event, broker) {
             (ChangeCluster, _) => self.change_cluster(),
@@ -609,7 +610,8 @@ impl History {
                 return self.check_forecast().await;
             }
             2 => {
-                let (mut spec, secrets) = (self.spec(), self.secrets_in_use());
+                let mut spec = self.spec();
+                let secrets = self.secrets_in_use();
                 set(&mut spec, "broker.storage.size", json!("3Gi"));
                 self.recreate_cluster(spec)?;
                 self.check_secrets_outlive_volumes(&secrets)?;

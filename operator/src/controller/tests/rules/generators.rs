@@ -272,7 +272,8 @@ fn used_paths(value: &Value, prefix: &str, paths: &mut BTreeSet<String>) {
 #[test]
 fn every_field_of_every_kind_has_a_generator() {
     for crd in operator_core::api::crds() {
-        let (mut declared, mut used) = (BTreeSet::new(), BTreeSet::new());
+        let mut declared = BTreeSet::new();
+        let mut used = BTreeSet::new();
         let schema = json!(crd.spec.versions[0].schema);
         declared_paths(
             &schema["openAPIV3Schema"]["properties"]["spec"],

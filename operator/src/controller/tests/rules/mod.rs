@@ -116,7 +116,8 @@ impl History {
     /// One reconcile of each controller, and one step of Kubernetes. Returns whether the operator
     /// sees nothing left to do.
     async fn step(&mut self, time: Duration) -> Result<bool, RuleViolation> {
-        let (before, first_write) = (self.facts(), self.fake.state().writes.len());
+        let before = self.facts();
+        let first_write = self.fake.state().writes.len();
         let result = reconcile_once(&self.fake, &self.context, "demo").await;
         let writes = self.fake.state().writes.split_off(first_write);
         let removals = writes.into_iter().filter(|w| !w.starts_with("PATCH"));
@@ -218,7 +219,8 @@ fn run_seed(seed: u64, play: impl AsyncFnOnce(&mut History) -> Checked) -> Optio
         let RuleViolation { rule, what } = play(&mut history).await.err()?;
         let says =
             ["Progressing", "Degraded"].map(|kind| history.condition(kind)["message"].take());
-        let (log, spec) = (history.log.join("\n"), history.spec());
+        let log = history.log.join("\n");
+        let spec = history.spec();
         Some(format!(
             "seed {seed}: {rule:?}: {what}\n{log}\nspec: {spec}\nstatus: {says:?}"
         ))

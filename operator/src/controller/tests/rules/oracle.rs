@@ -265,7 +265,8 @@ impl History {
         };
         let mut groups: BTreeSet<String> = sets.keys().map(|set| (*set).clone()).collect();
         for (name, pod) in state.all_of("pods") {
-            let (meta, set) = (&pod["metadata"], set_of(name).to_owned());
+            let meta = &pod["metadata"];
+            let set = set_of(name).to_owned();
             let Some(old) = meta["annotations"]["started-with"].as_str() else {
                 continue;
             };
@@ -779,7 +780,8 @@ impl History {
 
     /// The rules for a cluster in which nothing is left to do.
     pub(super) fn check_rest(&mut self) -> Checked {
-        let (spec, facts) = (self.spec(), self.facts());
+        let spec = self.spec();
+        let facts = self.facts();
         self.check_kept_queues(&facts)?;
         if let Some((pod, _)) = facts.pods.iter().find(|(_, pod)| pod.has_reason_to_restart) {
             return Convergence.broken(format!("{pod} stays as it should not be"));
@@ -905,7 +907,8 @@ impl History {
 
     /// All nodes are drained at once, and Kubernetes evicts the brokers that the budgets allow.
     pub(super) fn check_drain(&mut self, brokers: &[String]) -> Checked {
-        let (before, broker) = (self.facts(), self.spec()["broker"].take());
+        let before = self.facts();
+        let broker = self.spec()["broker"].take();
         let evicted = Vec::from_iter(brokers.iter().filter(|pod| self.fake.evict(pod)));
         self.log.push(format!("drains evict {evicted:?}"));
         let has_defaults = broker["disruptionBudget"].is_null() && broker["fenced"].is_null();
@@ -943,7 +946,8 @@ impl History {
             ("broker.config.endsTheStart", json!(true)),
         ];
         let (path, value) = self.pick(&mistakes).unwrap();
-        let (spec, images) = (self.spec(), self.facts().images);
+        let spec = self.spec();
+        let images = self.facts().images;
         self.fake.state().max_pods = None;
         if self.dice.below(4) == 0 {
             self.change("hibernated", json!(true)).await?;
@@ -968,12 +972,14 @@ impl History {
     /// another one from restarting.
     pub(super) async fn check_ignored_pod(&mut self) -> Checked {
         const STEPS: usize = 4;
-        let (spec, slaves) = (self.spec(), self.slaves("demo-broker-0"));
+        let spec = self.spec();
+        let slaves = self.slaves("demo-broker-0");
         let needed = if spec["mode"] == "dledger" { 4 } else { 3 };
         if slaves.len() < needed {
             return Ok(());
         }
-        let (lost, asked) = (&slaves[0], &slaves[1]);
+        let lost = &slaves[0];
+        let asked = &slaves[1];
         self.ignore_lost_pod(lost).await?;
         self.log.push(format!("{asked} is to restart"));
         annotate(&self.fake, asked, ANNOTATION_RESTART, "in-turn");
@@ -989,7 +995,8 @@ impl History {
 
     /// One change of a cluster at rest does what `kubectl rocket plan` says.
     pub(super) async fn check_forecast(&mut self) -> Checked {
-        let (old, before) = (self.spec(), self.facts());
+        let old = self.spec();
+        let before = self.facts();
         let live = Vec::from_iter(
             self.fake
                 .state()
@@ -1022,7 +1029,8 @@ impl History {
         self.change_cluster();
         let asked = self.spec();
         self.come_to_rest().await?;
-        let (new, after) = (self.spec(), self.facts());
+        let new = self.spec();
+        let after = self.facts();
         if remedies::mistake(&asked).is_some() || was_pending && old["updates"] != new["updates"] {
             return Ok(());
         }
@@ -1066,7 +1074,8 @@ impl History {
             }
             all
         };
-        let (own, expected) = (essence(self), essence(fresh));
+        let own = essence(self);
+        let expected = essence(fresh);
         let mut names = own.keys().chain(expected.keys());
         match names.find(|name| own.get(*name) != expected.get(*name)) {
             Some(name) => {

@@ -179,7 +179,8 @@ async fn the_objects_of_a_tenant_count_when_its_first_list_is_complete() {
 #[tokio::test(start_paused = true)]
 async fn a_change_reaches_the_controller_of_its_cluster() {
     let key = |namespace| set_key::<RocketTopic>(namespace, "demo");
-    let ((to_shop, mut of_shop), (_, of_team)) = (mpsc::channel(1), mpsc::channel(1));
+    let (to_shop, mut of_shop) = mpsc::channel(1);
+    let (_, of_team) = mpsc::channel(1);
     let inboxes = Arc::new(HashMap::from([("shop".to_owned(), to_shop)]));
     let watched = stream::iter([key("shop"), key("unwatched")]);
     let kept: Vec<_> = route(watched, inboxes, of_team).collect().await;

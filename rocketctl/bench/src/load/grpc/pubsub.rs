@@ -33,11 +33,10 @@ pub(super) async fn run(
         bail!("with gRPC, only sends at a fixed rate can have subscribers")
     };
     let topics = subscribers.topic_names(load);
-    let (stats, began) = (
-        Arc::new(Mutex::new(PubSubStats::new(subscribers)?)),
-        Instant::now(),
-    );
-    let (mut producers, mut consumers) = (Vec::new(), JoinSet::new());
+    let stats = Arc::new(Mutex::new(PubSubStats::new(subscribers)?));
+    let began = Instant::now();
+    let mut producers = Vec::new();
+    let mut consumers = JoinSet::new();
     for number in 0..load.connections {
         let client = GrpcBenchClient::connect(at, number).await?;
         client.start(producer_settings(&topics)).await?;
@@ -57,7 +56,8 @@ pub(super) async fn run(
         let settings = consumer_settings(client_type::PUSH_CONSUMER, group, &own);
         client.start(settings).await?;
         for topic in own {
-            let (client, stats) = (client.clone(), Arc::clone(&stats));
+            let client = client.clone();
+            let stats = Arc::clone(&stats);
             consumers.spawn(consume(client, group.clone(), topic, stats, began));
         }
     }
@@ -75,14 +75,13 @@ pub(super) async fn run(
             while let Some((number, due)) = schedule.next_due(Instant::now()) {
                 let message = PubSubMessage::new(number, topics.len(), load.queues);
                 let client = producers[number as usize % producers.len()].clone();
-                let (topic, stats) = (topics[message.topic].clone(), Arc::clone(&stats));
+                let topic = topics[message.topic].clone();
+                let stats = Arc::clone(&stats);
                 let body = stats.lock().timed_body(*body_size, due - began).into();
                 stats.lock().sent(due);
                 tokio::spawn(async move {
-                    let (tag, keys) = (
-                        format!("t{}", message.tag),
-                        vec![format!("order-{}", message.key)],
-                    );
+                    let tag = format!("t{}", message.tag);
+                    let keys = vec![format!("order-{}", message.key)];
                     let sent = client.send(&topic, number.into(), (tag, keys), body).await;
                     stats.lock().acknowledged(due.elapsed(), sent);
                 });
@@ -132,8 +131,10 @@ async fn consume(
             stats.lock().delivered(began.elapsed(), &message.body);
             let entry = ack_entry(message).context("a message without a receipt handle")?;
             stats.lock().unanswered += 1;
-            let (client, stats) = (client.clone(), Arc::clone(&stats));
-            let (group, topic) = (group.clone(), topic.clone());
+            let client = client.clone();
+            let stats = Arc::clone(&stats);
+            let group = group.clone();
+            let topic = topic.clone();
             tokio::spawn(async move {
                 let acknowledged = client.acknowledge(&group, &topic, &[entry]).await;
                 stats.lock().answered(acknowledged);
