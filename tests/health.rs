@@ -96,6 +96,7 @@ impl Cluster {
                 .unwrap()
                 .success()
         );
+
         let ports = [(); 6].map(|()| ServerPorts {
             listen: free_port(),
             http: free_port(),
@@ -108,6 +109,7 @@ impl Cluster {
         };
         let peers = |ports| list(ports, &|n, ports| format!("n{n}-{}", local(ports.raft)));
         let name_servers = list(name_server_ports, &|_, ports| local(ports.listen));
+
         let mut cluster = Self {
             processes: BTreeMap::new(),
             admin: admin_client(&name_servers).with_timeout(REQUEST_TIMEOUT),
@@ -118,6 +120,7 @@ impl Cluster {
             directory,
         };
         let root = cluster.directory.display().to_string();
+
         for (n, port) in name_server_ports.iter().enumerate() {
             let mut config = format!("kvConfigPath={root}/n{n}/kv.json\n");
             if mode == Mode::Failover {
@@ -128,6 +131,7 @@ impl Cluster {
             }
             cluster.start_server("mqnamesrv", &format!("n{n}"), *port, &config);
         }
+
         let count = match mode {
             Mode::Single => 1,
             Mode::DLedger => 3,
@@ -160,6 +164,7 @@ impl Cluster {
             cluster.start_server("mqbroker", &format!("b{n}"), *port, &config);
             cluster.brokers.push(local(port.listen));
         }
+
         if has_backups {
             fs::create_dir(cluster.directory.join("bucket")).unwrap();
             let sidecar = local(cluster.backup_port);
@@ -168,6 +173,7 @@ impl Cluster {
             );
             cluster.spawn("backup", &args, Some(("rocketmq-backup", sidecar)));
         }
+
         let args = format!("console -n {name_servers} --listen {}", cluster.console);
         cluster.spawn("console", &args, None);
         eventually("a healthy cluster", async || {
@@ -316,6 +322,7 @@ impl Cluster {
                 samples.insert(format!("{name}{{{target},{labels}"), value.to_owned());
             }
         }
+
         samples
     }
 
@@ -328,6 +335,7 @@ impl Cluster {
         let rules: Value = serde_saphyr::from_str(&fs::read_to_string(ALERTS).unwrap()).unwrap();
         let groups = rules["groups"].as_array().unwrap().iter();
         let rules = Vec::from_iter(groups.flat_map(|group| group["rules"].as_array().unwrap()));
+
         // Each expression is expected to be empty, so promtool prints those that are not.
         let marked = rules.iter().map(|rule| {
             let name = rule["alert"].as_str().unwrap();
@@ -342,6 +350,7 @@ impl Cluster {
         }]});
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, test.to_string()).unwrap();
+
         let mut promtool = tokio::process::Command::new(std::env::var_os("PROMTOOL").unwrap());
         let output = promtool
             .args(["test", "rules"])
@@ -376,6 +385,7 @@ impl Cluster {
             let page = get(&self.console, "/").await.unwrap_or_default();
             page.contains(sentence).then_some(()).ok_or(page)
         });
+
         let command = eventually("rocketctl health", async || {
             let (code, health) = self.health("25s").await;
             let mut findings = health["findings"].as_array().unwrap().iter();
@@ -387,6 +397,7 @@ impl Cluster {
                 .then_some(())
                 .ok_or(format!("{code}: {health}"))
         });
+
         let alert = reason.description().alert.unwrap();
         let metrics = eventually(alert, async || {
             let alerts = self.true_alerts([&before, &self.scrape().await]).await;
@@ -489,6 +500,7 @@ async fn sends_that_fail_are_counted_by_status() {
         response.is_ok_and(|response| response.code == response_code::SLAVE_NOT_AVAILABLE)
     })
     .await;
+
     let after = eventually("the counter", async || {
         let samples = cluster.scrape().await;
         let is_counted = samples.iter().any(|(series, value)| {
@@ -529,6 +541,7 @@ async fn a_slow_consumer() {
         })
         .await;
     }
+
     cluster
         .admin
         .update_consumer_offset(&master, GROUP, TOPIC, 0, 0)
@@ -619,6 +632,7 @@ async fn raises_nothing_under_load(mode: Mode) {
         _ = cluster.load(&master, Some(100)) => {}
         () = quiet => {}
     }
+
     for name in cluster.processes.keys() {
         let log = fs::read_to_string(cluster.log_path(name)).unwrap();
         let warnings = log

@@ -1290,6 +1290,7 @@ mod tests {
                 ))
             })
             .collect();
+
         let version = DataVersion {
             counter: 7,
             ..DataVersion::default()
@@ -1305,6 +1306,7 @@ mod tests {
             broker_permission: perm::READ,
         };
         assert!(registration.needs_frames());
+
         let mut next = 0;
         let mut after = None;
         let mut names = Vec::new();
@@ -1329,6 +1331,7 @@ mod tests {
             names.extend(rows.into_keys());
             next = end;
         }
+
         assert!(versions.len() > 2, "a version for each frame: {versions:?}");
         let all: Vec<_> = topics.iter().map(|t| t.name().to_owned()).collect();
         assert_eq!(names, all);
@@ -1337,6 +1340,7 @@ mod tests {
             ..registration
         };
         assert!(!small.needs_frames());
+
         let (frame, _) = small.frame(0);
         assert_eq!(
             (frame.ext(TABLE_AFTER), frame.ext(TABLE_UP_TO)),

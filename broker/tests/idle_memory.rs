@@ -61,6 +61,7 @@ fn large_requests() -> Vec<(String, RemotingCommand)> {
         ("exp", "*"),
         ("attemptId", "a"),
     ];
+
     let mut requests = Vec::new();
     for usual in [
         send_request("T", 0, 1, "colour\u{1}red", b"x"),
@@ -77,6 +78,7 @@ fn large_requests() -> Vec<(String, RemotingCommand)> {
             requests.push((format!("{name} of request {}", usual.code), large));
         }
     }
+
     let properties = format!("colour\u{1}{}", "x".repeat(1_000));
     let message = BatchMessage {
         flag: 0,
@@ -84,6 +86,7 @@ fn large_requests() -> Vec<(String, RemotingCommand)> {
         properties: properties.as_bytes(),
     };
     let mut body = Vec::new();
+
     while body.len() < 3 * LARGE_BYTES {
         push_batch_message(&mut body, &message).unwrap();
     }
@@ -132,11 +135,13 @@ async fn an_idle_connection_keeps_nothing_large_outside_the_budget() {
             invoke(&mut stream, &frame).await;
             streams.push(stream);
         }
+
         let idle = uncounted_bytes(&rig);
         for mut stream in streams {
             stream.shutdown().await.unwrap();
             stream.read_to_end(&mut Vec::new()).await.unwrap();
         }
+
         // Stored messages stay in the tail ring, so only what ends with the connections is theirs.
         let kept = idle.saturating_sub(before.max(uncounted_bytes(&rig))) / CONNECTIONS;
         println!("{part}: {kept} bytes for each connection");

@@ -793,6 +793,7 @@ mod tests {
             .with_ext("value", "x".repeat(MIN_REQUEST_WEIGHT));
         let refused = processor.put_kv(&connection, &large).unwrap();
         assert_eq!(refused.code, response::SYSTEM_BUSY);
+
         let small = put.with_ext("value", "v");
         assert!(processor.put_kv(&connection, &small).is_none());
     }

@@ -174,6 +174,7 @@ mod tests {
                 ..OperatorDefaults::default()
             }
         );
+
         // The chart writes this when no namespace is listed.
         assert!(parse(&["--watch-namespaces="]).namespaces().is_empty());
         assert!(TestCli::try_parse_from(["operator", "--concurrency=0"]).is_err());

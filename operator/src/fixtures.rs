@@ -306,6 +306,7 @@ impl FakeKube {
             .filter(|((plural, ..), _)| plural == "statefulsets")
             .map(|(k, v)| (k.clone(), v.clone()))
             .collect();
+
         state.run_deployments();
         state.release_claims();
         state.run_checks();
@@ -315,6 +316,7 @@ impl FakeKube {
         let mut wanted = 0;
         let mut away = 0;
         let mut keep = BTreeSet::new();
+
         for (key, mut set) in sets {
             let is_seen = set["status"]["observedGeneration"] == set["metadata"]["generation"];
             let revision = match set["status"]["updateRevision"].as_str() {
@@ -323,6 +325,7 @@ impl FakeKube {
             };
             let replicas = set["spec"]["replicas"].as_i64().unwrap();
             let status = json!({"replicas": replicas, "observedGeneration": set["metadata"]["generation"], "updateRevision": revision});
+
             if set["status"] != status {
                 set["status"] = status;
                 state.put(key.clone(), set.clone());
@@ -337,6 +340,7 @@ impl FakeKube {
                     away += 1;
                 }
                 let ready = state.advance(&name) && state.finds_name_server(&name);
+
                 let mut pod = match there {
                     Some(mut pod) => {
                         pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": set["metadata"]["name"], "uid": set["metadata"]["uid"]}]);
@@ -373,6 +377,7 @@ impl FakeKube {
                 state.put(self::key("pods", &name), pod);
             }
         }
+
         for ((plural, _, name), pod) in &state.objects {
             // A StatefulSet was deleted without them, and no successor has adopted them.
             if plural == "pods"
@@ -384,6 +389,7 @@ impl FakeKube {
                 keep.insert(name.clone());
             }
         }
+
         state
             .objects
             .retain(|(plural, _, name), _| plural != "pods" || keep.contains(name));
@@ -392,6 +398,7 @@ impl FakeKube {
         state.fail_over();
         state.check_invariants(&keep);
         state.there_now = if away == 0 { wanted } else { 0 };
+
         if away == 0 && wanted > 0 {
             state.all_were_there = true;
         } else if state.all_were_there {
@@ -409,6 +416,7 @@ impl FakeKube {
             .split('/')
             .filter(|s| !s.is_empty())
             .collect();
+
         if let [.., "v1", "nodes", name] = segments[..] {
             return self.state().node(name);
         }
@@ -419,6 +427,7 @@ impl FakeKube {
         let plural = segments[at + 2];
         let name = segments.get(at + 3).copied();
         let sub = segments.get(at + 4).copied();
+
         // The objects of other namespaces have plurals such as `billing/secrets`.
         let qualified = format!("{}/{plural}", segments[at + 1]);
         let is_elsewhere = segments[at + 1] != NAMESPACE && plural != "events";
@@ -426,6 +435,7 @@ impl FakeKube {
         let plural = bad_changes::plural_of(plural, name, &body);
         let fault = self.inject_fault(parts.method == Method::GET);
         let mut state = self.state();
+
         match fault {
             Some(CallFault::Refused(code)) => return failure(code, "not now"),
             Some(CallFault::AnswerLost) if plural != "events" => {
@@ -435,6 +445,7 @@ impl FakeKube {
             }
             _ => {}
         }
+
         if plural == "events" && parts.method == Method::GET {
             return state.warnings_about(parts.uri.query().unwrap_or_default());
         }
@@ -447,6 +458,7 @@ impl FakeKube {
             state.events.push(event);
             return respond(200, &body);
         }
+
         if state.forbidden.contains(plural) {
             let message = format!("the service account cannot get resource \"{plural}\"");
             return failure(403, &message);
@@ -456,12 +468,14 @@ impl FakeKube {
         }
         let ports = body["spec"]["ports"].as_array().into_iter().flatten();
         let mut node_ports = ports.filter_map(|port| port["nodePort"].as_i64());
+
         if let Some(port) = node_ports.find(|port| state.taken_ports.contains(port)) {
             let message = format!(
                 "spec.ports[0].nodePort: Invalid value: {port}: provided port is already allocated"
             );
             return failure(422, &message);
         }
+
         let is_patched = |(kind, _, own): &FakeObjectKey| {
             parts.method == Method::PATCH && kind == plural && Some(own.as_str()) == name
         };
@@ -473,6 +487,7 @@ impl FakeKube {
         {
             return failure(422, "data: the field is immutable");
         }
+
         state.reads += usize::from(parts.method == Method::GET);
         // A failed read has the same effect as a crash before the next write.
         state.calls += usize::from(parts.method != Method::GET);
@@ -480,6 +495,7 @@ impl FakeKube {
         let crash = state
             .crash
             .filter(|(at, _)| *at == call && parts.method != Method::GET);
+
         if let Some((_, crash)) = crash {
             state.crashed = true;
             if crash == CrashPoint::After {
@@ -494,6 +510,7 @@ impl FakeKube {
             }
             return failure(500, "the process died");
         }
+
         state.perform(
             &parts.method,
             plural,
@@ -579,11 +596,13 @@ impl FakeKubeState {
             }
             self.behind.remove(pod);
         }
+
         if let Some(member) = self.member_status(pod) {
             let in_sync = member.state.map(|state| state.in_sync).unwrap_or_default();
             return member.report.activity != ReplicaActivityInEpoch::Waiting
                 && in_sync.contains(&member.report.id);
         }
+
         if !self.is_dledger(pod) {
             return true;
         }
@@ -618,6 +637,7 @@ impl FakeKubeState {
             .map(|(.., name)| name.clone())
             .filter(|pod| self.is_dledger(pod))
             .collect();
+
         for pod in &pods {
             let (set, _) = split_pod_name(pod);
             let peers = self.running_value(pod, "dLegerPeers").unwrap().to_owned();
@@ -629,6 +649,7 @@ impl FakeKubeState {
                     .collect();
             }
         }
+
         let sets: Vec<String> = self.elected.keys().cloned().collect();
         for set in sets {
             let learners: Vec<String> = self.elected[&set]
@@ -637,18 +658,21 @@ impl FakeKubeState {
                 .filter(|(_, votes)| !**votes)
                 .map(|(id, _)| id.clone())
                 .collect();
+
             for id in learners {
                 let pod = format!("{set}-{}", id.trim_start_matches('n'));
                 if self.is_running(&pod) && !self.behind.contains_key(&pod) {
                     self.elected.get_mut(&set).unwrap().members.insert(id, true);
                 }
             }
+
             let active = self.active(&set);
             let group = self.elected.get_mut(&set).unwrap();
             let voters = group.members.values().filter(|votes| **votes).count();
             if active.len() == voters {
                 group.whole = true;
             }
+
             // The first election needs all members.
             let has_quorum = group.whole && active.len() > voters / 2;
             if group
@@ -660,6 +684,7 @@ impl FakeKubeState {
                 group.leader = active.first().filter(|_| has_quorum).cloned();
                 group.term += 1;
             }
+
             if group.whole && !has_quorum {
                 self.violations.push(format!(
                     "{set}: {} of {voters} members are up and caught up",
@@ -691,6 +716,7 @@ impl FakeKubeState {
                 ));
             }
         }
+
         let ready = |name: &String| self.objects.get(&key("pods", name)).is_some_and(is_ready);
         let now_ready: Vec<String> = keep.iter().filter(|name| ready(name)).cloned().collect();
         let mut away: BTreeMap<String, usize> = BTreeMap::new();
@@ -703,6 +729,7 @@ impl FakeKubeState {
                 *away.entry(set).or_default() += 1;
             }
         }
+
         self.changes_mode.retain(|set| away.remove(set).is_some());
         let most = away.into_values().max().unwrap_or(0);
         self.worst_of_group = self.worst_of_group.max(most);
@@ -718,6 +745,7 @@ impl FakeKubeState {
             let ticks = i64::from(self.behind.get(pod).copied().unwrap_or(0));
             self.lag.get(pod).copied().unwrap_or(0) + (ticks << 30)
         };
+
         if let Some(group) = self.elected.get(&set) {
             let id = format!("n{ordinal}");
             let active = self.active(&set);
@@ -735,6 +763,7 @@ impl FakeKubeState {
                 peers: peers.collect(),
             });
         }
+
         match self.running_value(pod, "brokerRole") {
             Some("SLAVE") => ReplicationStatus::Slave {
                 end: LOG_END + self.appended - lag_of(pod),
@@ -800,6 +829,7 @@ impl FakeKubeState {
                 .unwrap_or_default()
                 .to_owned()
         });
+
         pod["apiVersion"] = json!("v1");
         pod["kind"] = json!("Pod");
         pod["metadata"]["name"] = json!(name);
@@ -811,12 +841,14 @@ impl FakeKubeState {
         pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": set["metadata"]["name"], "uid": set["metadata"]["uid"]}]);
         pod["status"] = json!({"podIP": format!("10.0.{}.{}", number / 250, number % 250)});
         let file = pairs(file.as_deref().unwrap_or_default());
+
         if file.get("brokerRole").is_some_and(|role| role == "SLAVE")
             || file.contains_key("enableDLegerCommitLog")
             || file.contains_key("enableControllerMode")
         {
             self.behind.insert(name.to_owned(), CATCH_UP_TICKS);
         }
+
         let mut values: BTreeMap<String, String> = [
             ("fileReservedTime", "72"),
             ("slaveReadEnable", "false"),
@@ -829,6 +861,7 @@ impl FakeKubeState {
         .into();
         values.extend(file);
         let mode = |values: &BTreeMap<_, _>| values.contains_key("enableControllerMode");
+
         if self
             .values
             .get(name)
@@ -836,6 +869,7 @@ impl FakeKubeState {
         {
             self.changes_mode.insert(split_pod_name(name).0);
         }
+
         self.values.insert(name.to_owned(), values);
         pod
     }
@@ -860,6 +894,7 @@ impl FakeKubeState {
             !plural.contains("rocket") || body["spec"].is_null(),
             "the operator writes the spec of {plural}/{name}"
         );
+
         let key = key(plural, name);
         let is_dry = !body["dryRun"].is_null() || !body["deleteOptions"]["dryRun"].is_null();
         if *method != Method::GET && !is_dry {
@@ -868,6 +903,7 @@ impl FakeKubeState {
                 sub.map(|s| format!("/{s}")).unwrap_or_default()
             ));
         }
+
         let there = self.objects.get(&key).cloned();
         match (method, there) {
             (&Method::POST, Some(object)) if sub == Some("eviction") => {
@@ -1011,6 +1047,7 @@ impl FakeKubeState {
                 .collect()
         });
         let checks = (plural == "pods").then_some(bad_changes::IMAGE_CHECKS);
+
         let items: Vec<&Value> = [plural]
             .into_iter()
             .chain(checks)
@@ -1026,6 +1063,7 @@ impl FakeKubeState {
             })
             .map(|(_, object)| object)
             .collect();
+
         // `json!` would copy the items.
         let version = self.last_number;
         let items = serde_json::to_string(&items).unwrap();
@@ -1050,6 +1088,7 @@ impl FakeKubeState {
             self.put(key.clone(), object);
             return respond(200, &self.objects[&key]);
         }
+
         let is_new = there.is_none();
         let mut object = there.unwrap_or_else(|| json!({"metadata": {}}));
         if let Some(before) = self.applied.get(&key) {
@@ -1060,12 +1099,14 @@ impl FakeKubeState {
         if let Err(duplicate) = merge_ports(&mut object["spec"], &ports_before) {
             return failure(422, &format!("spec.ports: Duplicate value: {duplicate}"));
         }
+
         if is_new {
             object["metadata"]["uid"] = json!(format!("uid-{}", self.number()));
             if key.0 == "services" && object["spec"]["clusterIP"].is_null() {
                 object["spec"]["clusterIP"] = self.new_cluster_ip();
             }
         }
+
         if key.0 == "statefulsets" {
             self.pods_are_stopped(&key.2, object["spec"]["replicas"].as_i64().unwrap());
         }
@@ -1089,12 +1130,14 @@ fn merge_ports(spec: &mut Value, before: &Value) -> Result<(), String> {
             .cloned(),
     );
     let mut names = BTreeSet::new();
+
     if let Some(twice) = all
         .iter()
         .find(|port| !names.insert(port["name"].to_string()))
     {
         return Err(twice["name"].to_string());
     }
+
     spec["ports"] = Value::Array(all);
     Ok(())
 }
@@ -1185,6 +1228,7 @@ impl ClusterAdmin for FakeKube {
                 .iter()
                 .any(|name| pod.starts_with(name))
         };
+
         if names.any(is_slow) {
             tokio::time::sleep(Duration::from_secs(4)).await;
             return BTreeMap::new();
@@ -1194,6 +1238,7 @@ impl ClusterAdmin for FakeKube {
         let with_users = request.users;
         let unread = request.unread;
         let with_readers = request.readers;
+
         let targets = request
             .name_servers
             .into_iter()
@@ -1205,6 +1250,7 @@ impl ClusterAdmin for FakeKube {
                     && !state.unregistered.contains(&t.pod);
                 (t.pod, known)
             }));
+
         targets
             .filter(|(name, _)| !state.silent.contains(name))
             .filter_map(|(name, registered)| {
@@ -1341,6 +1387,7 @@ impl ClusterAdmin for FakeKube {
             return Err(AdminRequestError::Refused(message));
         }
         let mut state = self.state();
+
         // A call to a broker counts like a write: the process may crash before or after it takes
         // effect.
         state.calls += 1;
@@ -1348,6 +1395,7 @@ impl ClusterAdmin for FakeKube {
         let crash = state.crash.filter(|(at, _)| *at == call);
         state.crashed |= crash.is_some();
         let mut response = Ok(());
+
         if crash.is_none_or(|(_, crash)| crash == CrashPoint::After) {
             response = if state.pod_at(leader).contains("-namesrv-") {
                 state.ask_controller(group, change)
@@ -1355,6 +1403,7 @@ impl ClusterAdmin for FakeKube {
                 state.change_members(leader, change)
             };
         }
+
         if crash.is_some() {
             response = Err("the process died".to_owned());
         }
@@ -1384,6 +1433,7 @@ impl FakeKubeState {
             return Err("this is not the leader".to_owned());
         }
         let learns = group.members.values().any(|votes| !votes);
+
         match change {
             PlannedMembershipChange::Transfer { to } => {
                 if !active.contains(to) {
@@ -1412,6 +1462,7 @@ impl FakeKubeState {
             }
             other => panic!("{other} is asked of a dledger group"),
         }
+
         Ok(())
     }
 }

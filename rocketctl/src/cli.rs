@@ -470,6 +470,7 @@ mod tests {
         ];
         open.iter_mut().for_each(clap::Command::build);
         let mut long = Vec::new();
+
         while let Some(command) = open.pop() {
             let mut command = command.term_width(PIPED_WIDTH);
             let text = format!("{}\n{}", command.render_help(), command.render_long_help());
@@ -479,6 +480,7 @@ mod tests {
             long.extend(lines.map(|line| format!("{command}: {line}")));
             open.extend(command.get_subcommands().cloned());
         }
+
         assert!(long.is_empty(), "{long:#?}");
         for example in help::EXAMPLES {
             assert!(

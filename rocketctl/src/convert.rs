@@ -591,6 +591,7 @@ mod tests {
                 "console": {},
             })
         );
+
         let all = warnings.join("\n");
         for part in [
             "BROKER_MEM",
@@ -649,6 +650,7 @@ mod tests {
             )
         };
         let mut text = set("names", 1, "mqnamesrv");
+
         for name in ["a", "b"] {
             let conf = format!("brokerName={name} {keys}").replace(' ', "\\n");
             text += &set(name, 3, "mqbroker");
@@ -656,6 +658,7 @@ mod tests {
                 "---\n{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}}}, data: {{broker.conf: \"{conf}\"}}}}\n"
             );
         }
+
         let spec = converted(&text).cluster["spec"].take();
         let broker = &spec["broker"];
         assert_eq!(

@@ -357,6 +357,7 @@ fn a_group_is_closed_before_it_goes_and_opened_again(f: &LocalClusterFixture) {
         brokers.next().unwrap()["brokerPermission"].clone()
     };
     assert_eq!(permission(), "6");
+
     let running = std::fs::read_to_string(f.data().join("default/demo/cluster.yaml")).unwrap();
     let fewer = f.file("{mode: multi-master, nameServer: {replicas: 2}, broker: {groups: 2}}");
     let file = fewer.to_str().unwrap();
@@ -365,6 +366,7 @@ fn a_group_is_closed_before_it_goes_and_opened_again(f: &LocalClusterFixture) {
         f.ok(&["status"]).contains("broker-2 takes no new messages") && permission() == "4"
     });
     assert!(f.ok(&["topic", "route", "only-there"]).contains("broker-0"));
+
     std::fs::write(&fewer, running).unwrap();
     f.up(&fewer, &[]);
     assert_eq!(permission(), "6");
@@ -380,6 +382,7 @@ fn a_new_broker_group_gets_the_topics_and_a_share_of_the_sends() {
         );
         f.up(&f.file(&spec), &[]);
     };
+
     let gets_sends = |broker: &str| {
         eventually_blocking("a send to the new broker", || {
             f.ok(&["send", "-t", "orders", "-m", "x", "-c", "60"])
@@ -388,12 +391,14 @@ fn a_new_broker_group_gets_the_topics_and_a_share_of_the_sends() {
         let route = f.ok(&["topic", "route", "orders"]);
         assert!(route.contains(broker), "{route}");
     };
+
     up(1);
     f.ok(&["topic", "create", "orders"]);
     let first = pid(&f.pod("demo-broker-0-0"));
     up(2);
     gets_sends("broker-1");
     assert_eq!(pid(&f.pod("demo-broker-0-0")), first);
+
     // The same if the group is added while the cluster is stopped.
     f.ok(&["down"]);
     up(3);
@@ -458,6 +463,7 @@ fn members_and_name_servers_are_added_on_a_single_address() {
 fn a_group_shares_its_progress() {
     let f = LocalClusterFixture::new();
     f.up(&f.file("{mode: single-master}"), &[]);
+
     // With -n, `status` is about the cluster of these name servers.
     let name_server = f.pod("demo-namesrv-0")["address"].clone();
     let brokers = f.ok(&["status", "-n", name_server.as_str().unwrap()]);
@@ -471,6 +477,7 @@ fn a_group_shares_its_progress() {
             .count(),
         4
     );
+
     let progress: Value =
         serde_json::from_str(&f.ok(&["consumer", "progress", "-g", "G", "-o", "json"])).unwrap();
     assert_eq!(progress["diffTotal"], 2, "{progress}");
@@ -481,11 +488,13 @@ fn a_group_shares_its_progress() {
         2,
         "it goes on where it was"
     );
+
     f.ok(&["topic", "create", "t", "-q", "6"]);
     f.ok(&["send", "-t", "t", "-m", "x", "-c", "6", "-q"]);
     let read = f.ok(&["consume", "-t", "t", "-g", "G", "-c", "6"]);
     assert!(read.contains("queue 5 offset 0"), "a new queue is skipped");
     assert!(f.ok(&["consumer", "progress"]).contains('G'));
+
     f.ok(&["topic", "delete", "t"]);
     assert!(
         f.fails(1, &["topic", "route", "t"])
@@ -687,6 +696,7 @@ fn ctrl_c_stops_brokers_before_name_servers() {
         .lines()
         .map(Result::unwrap);
     assert!(lines.any(|l| l.starts_with("Ctrl-C stops it")));
+
     let pods: Vec<Pid> = f.pods().iter().map(pid).collect();
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     let rest: Vec<String> = lines.collect();
@@ -976,6 +986,7 @@ fn an_elected_group_grows_and_shrinks_by_an_edit_of_its_file() {
             .map(|p| (p["name"].clone(), p["pid"].clone()))
             .collect()
     };
+
     up(3);
     let three = brokers();
     for members in [5, 3, 5] {
@@ -984,6 +995,7 @@ fn an_elected_group_grows_and_shrinks_by_an_edit_of_its_file() {
         assert_eq!(now.len(), members as usize);
         assert_eq!(now[..3], three, "nobody was restarted");
     }
+
     // Two of five members may fail. The three others include new members, and members that returned
     // with their old data.
     for (_, pid) in &three[1..] {
@@ -998,6 +1010,7 @@ fn an_elected_group_grows_and_shrinks_by_an_edit_of_its_file() {
     eventually_blocking("all to be back", || {
         f.pods().iter().all(|p| p["phase"] == "Ready")
     });
+
     assert!(f.bodies("orders").len() >= 21);
 }
 
@@ -1015,6 +1028,7 @@ fn masters_stop_before_their_slaves() {
         .lines()
         .map(Result::unwrap);
     assert!(lines.any(|l| l.starts_with("Ctrl-C stops it")));
+
     f.ok(&["send", "-t", "t", "-m", "a", "-c", "8", "-q"]);
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     let rest: Vec<String> = lines.collect();
@@ -1047,11 +1061,13 @@ fn mistakes_are_one_clear_line() {
         "{}",
         up("{mode: single-master, broker: {replica: 2}}")
     );
+
     let missing = f.fails(1, &["up", "-f", "/nowhere.yaml"]);
     assert!(
         missing.starts_with("rocketctl: cannot read /nowhere.yaml") && missing.lines().count() == 1,
         "{missing}"
     );
+
     let none = f.fails(1, &["topic", "list"]);
     assert!(
         none.starts_with(
@@ -1059,11 +1075,13 @@ fn mistakes_are_one_clear_line() {
         ),
         "{none}"
     );
+
     let dead = f.fails(1, &["-n", "127.0.0.1:1", "topic", "list"]);
     assert!(
         dead.contains("127.0.0.1:1") && dead.lines().count() == 1,
         "{dead}"
     );
+
     f.fails(2, &["nonsense"]);
     f.fails(2, &["send"]);
 }
@@ -1097,6 +1115,7 @@ async fn three_controllers_without_name_servers_elect_a_leader() {
             let _ = self.0.wait();
         }
     }
+
     let f = LocalClusterFixture::new();
     let ports = harness::free_ports(3);
     let peers = [0, 1, 2].map(|n| format!("n{n}-127.0.0.1:{}", ports[n]));
@@ -1115,6 +1134,7 @@ async fn three_controllers_without_name_servers_elect_a_leader() {
         let silent = command.stdout(Stdio::null()).stderr(Stdio::null());
         Controller(silent.spawn().unwrap())
     });
+
     let admin = harness::admin_client("");
     for port in ports {
         harness::eventually("each controller knows a leader", async || {

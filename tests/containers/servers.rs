@@ -101,6 +101,7 @@ fn a_store_that_cannot_be_written_is_named_with_the_user_and_the_remedy() {
         assert_contains(&container.log(), error);
         assert_contains(&container.log(), remedy);
     }
+
     let log = Container::start("--read-only", "mqnamesrv", "").await_log(STARTED);
     assert_contains(&log, "user 3000 cannot write to /home/rocketmq/namesrv");
 }
@@ -150,6 +151,7 @@ fn a_command_that_cannot_run_says_what_to_change() {
         assert_eq!(container.await_exit(), 1);
         assert_contains(&container.log(), remedy);
     }
+
     // This is how the engine runs a `healthcheck` of the kind CMD-SHELL.
     let name_server = Container::start("", "mqnamesrv", "");
     let check = attempt(name_server.exec("/bin/sh -c").arg("nc -z localhost 9876"));

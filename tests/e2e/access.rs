@@ -173,6 +173,7 @@ pub(crate) async fn volumes_grow_under_load(space: TestNamespace) -> Result<()> 
     let flow = clients
         .start_traffic(JAVA[1], NAMESRV, "grows", RATE)
         .await?;
+
     let claims = async || -> Result<BTreeMap<String, (Option<String>, String)>> {
         let claims = space
             .list::<PersistentVolumeClaim>("rocketcluster.io/component=broker")
@@ -193,6 +194,7 @@ pub(crate) async fn volumes_grow_under_load(space: TestNamespace) -> Result<()> 
     let pods = pod_incarnations(&space.pods("demo", "broker").await?);
     let size = |size: &str| json!({"spec": {"broker": {"storage": {"size": size}}}});
     space.patch("demo", &size("2Gi")).await?;
+
     wait_until("all volumes to have 2Gi", async || {
         let status = space.get::<RocketCluster>("demo").await?.status;
         let status = status.context("no status")?;
@@ -206,12 +208,14 @@ pub(crate) async fn volumes_grow_under_load(space: TestNamespace) -> Result<()> 
         Ok(())
     })
     .await?;
+
     space.wait_ready("demo").await?;
     let after = claims().await?;
     let uids = |claims: &BTreeMap<String, (Option<String>, String)>| -> Vec<Option<String>> {
         claims.values().map(|(uid, _)| uid.clone()).collect()
     };
     ensure!(uids(&before) == uids(&after), "{before:?} became {after:?}");
+
     let now = pod_incarnations(&space.pods("demo", "broker").await?);
     ensure!(now == pods, "{pods:?} became {now:?}");
     flow.end().await?;

@@ -36,6 +36,7 @@ pub(crate) fn s3(space: &TestNamespace) -> Value {
         "/s3/meta",
         "/s3/data",
     ];
+
     let labels = json!({"app": "s3"});
     let mount = |path: &str, sub: &str| json!({"name": "s3", "mountPath": path, "subPath": sub});
     let server = json!({
@@ -54,6 +55,7 @@ pub(crate) fn s3(space: &TestNamespace) -> Value {
             "volumes": [{"name": "s3", "emptyDir": {}}],
         },
     });
+
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "s3"},
         "spec": {"selector": labels, "ports": [{"port": 7070}]}});
     let access = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s3"}, "stringData": {

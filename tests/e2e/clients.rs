@@ -343,6 +343,7 @@ impl RunningTraffic {
             anyhow::Ok(None)
         };
         let found = tokio::time::timeout(LINE_TIMEOUT, wait).await;
+
         match found {
             Ok(Ok(Some(line))) => Ok(line),
             Ok(Err(e)) => Err(e),
@@ -415,6 +416,7 @@ impl RunningTraffic {
                 report.acked
             );
         }
+
         if report.disordered > 0 || report.rewritten > 0 {
             let errors = self.errors().await;
             bail!(
@@ -422,6 +424,7 @@ impl RunningTraffic {
                 self.name
             );
         }
+
         println!("    {}: {report:?}", self.name);
         for (why, count) in failures_by_reason(&self.errors().await) {
             println!("        {count} x {why}");

@@ -227,6 +227,7 @@ pub(crate) async fn a_late_secret_ends_a_rollback(space: TestNamespace) -> Resul
         let env = json!(pod.spec.context("no spec")?.containers[0].env);
         anyhow::Ok(env.as_array().is_some_and(|all| all.contains(&variable)))
     };
+
     wait_until("the rollback", async || {
         let message = condition(&space.get("demo").await?, "Degraded", "True")?;
         ensure!(message.contains("last good settings"), "{message}");

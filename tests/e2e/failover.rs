@@ -63,6 +63,7 @@ pub(crate) async fn promote_on(
         .find_map(|pod| pod.status.as_ref()?.pod_ip.as_ref());
     let address = format!("{}:9876", ip.context("no name server")?);
     let admin = AdminClient::new(RemotingClient::new(ClientConfig::default()), &address);
+
     wait_until("a switchover", async || {
         admin.promote("broker-0", Some(member), false).await?;
         let group = settled_group(space, name).await?;

@@ -30,6 +30,7 @@ pub(crate) async fn helm_waits_for_a_cluster(space: TestNamespace) -> Result<()>
     fs::write(chart.path().join("Chart.yaml"), description)?;
     fs::create_dir(chart.path().join("templates"))?;
     let template = chart.path().join("templates/cluster.yaml");
+
     let upgrade = async |broker: Value| {
         fs::write(
             &template,
@@ -40,6 +41,7 @@ pub(crate) async fn helm_waits_for_a_cluster(space: TestNamespace) -> Result<()>
         command.args(["--namespace", &space.name, "application"]);
         run(command.arg(chart.path()), None).await
     };
+
     for version in ["1", "2"] {
         upgrade(json!({"pod": {"annotations": {"version": version}}})).await?;
         let pods = space.pods("demo", "broker").await?;
@@ -50,6 +52,7 @@ pub(crate) async fn helm_waits_for_a_cluster(space: TestNamespace) -> Result<()>
             "Helm has not waited for version {version}: {found:?}"
         );
     }
+
     let fenced = json!({"pod": {"annotations": {"version": "2"}}, "fenced": ["demo-broker-0-0"]});
     let error = upgrade(fenced).await.err().context("Helm has succeeded")?;
     ensure!(!error.to_string().contains("deadline exceeded"), "{error}");

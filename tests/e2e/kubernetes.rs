@@ -81,6 +81,7 @@ impl TestEnvironment {
                     .get("storageclass.kubernetes.io/is-default-class")
                     .is_some_and(|value| value == "true")
         });
+
         Ok(Self {
             version: version.git_version,
             nodes,
@@ -155,6 +156,7 @@ impl TestEnvironment {
         Api::<Namespace>::all(self.client.clone())
             .create(&PostParams::default(), &namespace)
             .await?;
+
         // The admission cache can still hold a terminating namespace of the same name. Kubernetes
         // then fails to create this account and never retries: see `syncNamespace` of its
         // `ServiceAccountsController`.
@@ -204,6 +206,7 @@ impl TestEnvironment {
             "-o",
             "wide",
         ];
+
         for space in &spaces {
             let mut commands: Vec<Vec<&str>> = vec![
                 everything.to_vec(),
@@ -217,6 +220,7 @@ impl TestEnvironment {
             let names: Vec<String> = pods
                 .map(|list| list.items.iter().map(|p| p.name_any()).collect())
                 .unwrap_or_default();
+
             for pod in &names {
                 commands.push(vec!["logs", "--timestamps", "--tail=60", pod]);
                 commands.push(vec!["logs", "--timestamps", "--tail=20", "--previous", pod]);
@@ -225,6 +229,7 @@ impl TestEnvironment {
                 self.append_output(&mut text, space, &arguments).await;
             }
         }
+
         let operator = [
             "logs",
             "--timestamps",
@@ -289,6 +294,7 @@ pub(crate) async fn run(command: &mut Command, input: Option<&str>) -> Result<St
         })
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
+
     let mut child = command.spawn().with_context(|| shown.clone())?;
     if let (Some(text), Some(mut stdin)) = (input, child.stdin.take()) {
         stdin.write_all(text.as_bytes()).await?;

@@ -61,6 +61,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+
     match runtime.block_on(run(&filters)) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
@@ -130,6 +131,7 @@ async fn run_one(world: &TestEnvironment, scenario: &Scenario) -> ScenarioOutcom
         AssertUnwindSafe(run_scenario(world, scenario)).catch_unwind(),
     )
     .await;
+
     let result = match result {
         Ok(Ok(result)) => result,
         Ok(Err(panic)) => Err(anyhow!(
@@ -142,6 +144,7 @@ async fn run_one(world: &TestEnvironment, scenario: &Scenario) -> ScenarioOutcom
         )),
         Err(_) => Err(anyhow!("not done after {SCENARIO_TIMEOUT:?}")),
     };
+
     let seconds = began.elapsed().as_secs_f64();
     let outcome = match result {
         Ok(()) => {
@@ -157,6 +160,7 @@ async fn run_one(world: &TestEnvironment, scenario: &Scenario) -> ScenarioOutcom
             ScenarioOutcome::Failed
         }
     };
+
     world.delete_namespaces(scenario.name).await;
     outcome
 }

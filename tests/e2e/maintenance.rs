@@ -50,6 +50,7 @@ pub(crate) async fn a_new_operator_updates_one_cluster_after_the_other(
         }
         space.apply(&manifest).await?;
     }
+
     for name in names {
         space.wait_ready(name).await?;
     }
@@ -63,6 +64,7 @@ pub(crate) async fn a_new_operator_updates_one_cluster_after_the_other(
             order == ["a", "b", "c", "d"],
             "updated in the order {order:?}"
         );
+
         let now = pod_incarnations(&pods(&space).await?);
         let untouched = |name: &&String| cluster_of(name) == "e";
         for (name, life) in pod_incarnations(&before)
@@ -71,6 +73,7 @@ pub(crate) async fn a_new_operator_updates_one_cluster_after_the_other(
         {
             ensure!(now.get(name) == Some(life), "{name} was restarted unasked");
         }
+
         let annotation = format!("rocketcluster.io/update-to={next}");
         wait_until("the pending update to be told", async || {
             let told = condition(&space.get("e").await?, "UpdatePending", "True")?;
@@ -79,6 +82,7 @@ pub(crate) async fn a_new_operator_updates_one_cluster_after_the_other(
         })
         .await?;
         let before = pods(&space).await?;
+
         space
             .kubectl(&["annotate", "rocket", "e", &annotation])
             .await?;
@@ -86,6 +90,7 @@ pub(crate) async fn a_new_operator_updates_one_cluster_after_the_other(
             .await
             .map(drop)
     };
+
     let played = played.await;
     // The other scenarios need the first version again.
     world.install_operator(&world.tag).await?;
@@ -116,6 +121,7 @@ async fn wait_replaced_sequentially(
         {
             order.push(name);
         }
+
         if away.len() > at_once.len() {
             at_once = away;
         }
@@ -130,6 +136,7 @@ async fn wait_replaced_sequentially(
                 .is_some_and(|image| image.ends_with(&format!(":{tag}")));
             ensure!(is_new, "{name} runs {image}");
         }
+
         for name in clusters {
             condition(&space.get(name).await?, "Ready", "True")?;
             condition(&space.get(name).await?, "UpdatePending", "False")?;
@@ -137,6 +144,7 @@ async fn wait_replaced_sequentially(
         Ok(())
     })
     .await?;
+
     ensure!(at_once.len() <= 1, "restarting at once: {at_once:?}");
     Ok(order)
 }
@@ -246,6 +254,7 @@ pub(crate) async fn an_orphaned_cluster_is_adopted(space: TestNamespace) -> Resu
         .await?;
     space.apply(&manifest).await?;
     let uid = space.wait_ready("demo").await?.uid();
+
     wait_until("all objects to be adopted", async || {
         for set in space
             .list::<StatefulSet>("rocketcluster.io/cluster=demo")
@@ -265,6 +274,7 @@ pub(crate) async fn an_orphaned_cluster_is_adopted(space: TestNamespace) -> Resu
         Ok(())
     })
     .await?;
+
     let after = pod_incarnations(&pods(&space).await?);
     ensure!(before == after, "{before:?} became {after:?}");
     Ok(())
@@ -278,6 +288,7 @@ pub(crate) async fn a_drain_during_a_roll(space: TestNamespace) -> Result<()> {
     let clients = space.clients(None).await?;
     space.wait_ready("demo").await?;
     let before = space.pods("demo", "broker").await?;
+
     // The budget lets one broker go at a time, and an evicted one waits for its local volume.
     let nodes = Vec::from_iter(before.values().map(node_of));
     let has_one = |node: &&String| nodes.iter().filter(|other| other == node).count() == 1;
@@ -293,6 +304,7 @@ pub(crate) async fn a_drain_during_a_roll(space: TestNamespace) -> Result<()> {
     space
         .patch("demo", &json!({"spec": {"image": {"tag": tag}}}))
         .await?;
+
     let drain = async {
         let selector = "--pod-selector=rocketcluster.io/cluster=demo";
         let arguments = [
@@ -311,6 +323,7 @@ pub(crate) async fn a_drain_during_a_roll(space: TestNamespace) -> Result<()> {
         .await?;
         drained.map(drop)
     };
+
     let watch = async {
         let mut restarting = RestartTracker::default();
         restarting.observe(&before);
@@ -337,6 +350,7 @@ pub(crate) async fn a_drain_during_a_roll(space: TestNamespace) -> Result<()> {
             Ok(())
         })
         .await?;
+
         ensure!(worst.len() <= 1, "away at once: {worst:?}");
         Ok(())
     };
@@ -380,6 +394,7 @@ pub(crate) async fn a_hanging_master_is_not_restarted_before_its_slave(
     kill_process(master, Signal::STOP)?;
     let change = json!({"spec": {"broker": {"config": {"flushDiskType": "SYNC_FLUSH"}}}});
     let mut stayed_ready = true;
+
     let seen = async {
         space.patch("demo", &change).await?;
         wait_until("the operator to see that the master hangs", async || {
@@ -391,6 +406,7 @@ pub(crate) async fn a_hanging_master_is_not_restarted_before_its_slave(
         })
         .await
     };
+
     let seen = seen.await;
     kill_process(master, Signal::CONT)?;
     seen?;
@@ -401,6 +417,7 @@ pub(crate) async fn a_hanging_master_is_not_restarted_before_its_slave(
         !stayed_ready || order == ["demo-broker-0-1", "demo-broker-0-0"],
         "{order:?}"
     );
+
     space.wait_ready("demo").await?;
     flow.end().await.map(drop)
 }
@@ -461,6 +478,7 @@ pub(crate) async fn the_chart_is_upgraded_scaled_and_removed(space: TestNamespac
             "{} pods",
             pods.len()
         );
+
         let mut leaders = 0;
         for pod in &pods {
             let path = format!(
@@ -474,6 +492,7 @@ pub(crate) async fn the_chart_is_upgraded_scaled_and_removed(space: TestNamespac
                     .any(|line| line == "rocketcluster_operator_leader 1"),
             );
         }
+
         ensure!(leaders == 1, "{leaders} replicas lead");
         Ok(())
     })

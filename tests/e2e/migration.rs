@@ -53,6 +53,7 @@ fn old_objects() -> Value {
             "{common}namesrvAddr={NAMESRV}\nbrokerRole=SLAVE\nbrokerId=99\n"
         ));
     }
+
     let claim =
         json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}}});
     list(&[
@@ -100,6 +101,7 @@ async fn start_old_brokers(space: &TestNamespace, role: OldBrokerRole) -> Result
     };
     let name_server = (role == OldBrokerRole::Master)
         .then(|| container("namesrv", &["org.apache.rocketmq.namesrv.NamesrvStartup"]));
+
     let brokers = MASTERS.map(|(name, _)| {
         let file = match role {
             OldBrokerRole::Master => format!("/rocketmq/conf/{name}"),
@@ -112,6 +114,7 @@ async fn start_old_brokers(space: &TestNamespace, role: OldBrokerRole) -> Result
     });
     let pod = old_pod(name_server.into_iter().chain(brokers));
     space.apply(&pod).await?;
+
     wait_until("the old brokers", async || {
         let ip = pod_ip(space, "old").await?;
         for (_, port) in MASTERS {

@@ -43,6 +43,7 @@ async fn start(space: &TestNamespace, mode: &str, types: &[&str]) -> Result<Vec<
     let clients = space.clients(None).await?;
     space.wait_ready("demo").await?;
     let mut load = Vec::new();
+
     for kind in types {
         let message_type = if *kind == "fifo" { "FIFO" } else { "Normal" };
         let spec = json!({"clusterRef": {"name": "demo"}, "messageType": message_type});
@@ -55,6 +56,7 @@ async fn start(space: &TestNamespace, mode: &str, types: &[&str]) -> Result<Vec<
         let clients = clients.with(&[format!("-Drocketcluster.type={kind}")]);
         load.push(clients.start_traffic(JAVA[1], NAMESRV, kind, RATE).await?);
     }
+
     Ok(load)
 }
 
@@ -72,6 +74,7 @@ async fn move_to(
         .patch("demo", &json!({"spec": {"broker": {"pools": [pool]}}}))
         .await?;
     space.wait_ready("demo").await?;
+
     wait_until("only claims of the new class", async || {
         let labels = "rocketcluster.io/component=broker";
         let claims = space
@@ -92,6 +95,7 @@ async fn move_to(
         Ok(())
     })
     .await?;
+
     try_join_all(load.into_iter().map(RunningTraffic::end)).await?;
     space
         .kubectl(&["delete", "storageclass", &class])
@@ -125,6 +129,7 @@ pub(crate) async fn a_pool_is_drained_and_removed(space: TestNamespace) -> Resul
     space
         .kubectl(&["scale", "rocketcluster/demo", "--replicas=2"])
         .await?;
+
     wait_until("a second group of the pool", async || {
         let pods = space.pods("demo", "broker").await?;
         ensure!(

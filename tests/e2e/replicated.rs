@@ -233,8 +233,10 @@ pub(crate) async fn a_lost_master_is_read_from_its_slave(space: TestNamespace) -
     let flow = clients
         .start_traffic(JAVA[1], NAMESRV, "flowing", RATE)
         .await?;
+
     block_pod_creation(&space).await?;
     kill_pod(&space, "demo-broker-0-0").await?;
+
     // A new consumer group finds every message, including those of the lost master.
     clients.consume(NAMESRV, "kept", KEPT).await?;
     ensure!(
@@ -245,6 +247,7 @@ pub(crate) async fn a_lost_master_is_read_from_its_slave(space: TestNamespace) -
             .is_none(),
         "the master should have been away all the time"
     );
+
     unblock_pod_creation(&space, "demo-broker-0").await?;
     let back = space.wait_ready("demo").await?;
     ensure!(
@@ -252,6 +255,7 @@ pub(crate) async fn a_lost_master_is_read_from_its_slave(space: TestNamespace) -
         "{:?}",
         roles(&back)
     );
+
     clients.consume(NAMESRV, "kept", KEPT).await?;
     let report = flow.end().await?;
     space.world.stats.add(
@@ -353,6 +357,7 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespa
         .start_traffic(JAVA[1], NAMESRV, "changing", RATE)
         .await?;
     let replicas = Cell::new(1);
+
     one_of_a_group_at_a_time(&space, &replicas, async {
         for (mode, copies, brokers) in [
             ("multi-master", 1, 2),
@@ -370,6 +375,7 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespa
                 .patch("demo", &json!({"spec": {"mode": mode, "broker": broker}}))
                 .await?;
             let what = format!("{mode} with {copies} in a group");
+
             wait_until(&what, async || {
                 let now = space.get::<RocketCluster>("demo").await?;
                 condition(&now, "Ready", "True")?;
@@ -382,9 +388,11 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespa
             })
             .await?;
         }
+
         Ok(())
     })
     .await?;
+
     let report = flow.end().await?;
     space.world.stats.add(
         "single → multi → async → sync → multi",
@@ -414,6 +422,7 @@ async fn scale_operator(space: &TestNamespace, replicas: i32) -> Result<()> {
         )
         .await?;
     }
+
     let pods = Api::<Pod>::namespaced(space.world.client.clone(), OPERATOR_NAMESPACE);
     wait_until(&format!("{replicas} operators"), async || {
         let there = pods.list(&labels).await?.items;
@@ -454,6 +463,7 @@ async fn registered_leader(space: &TestNamespace) -> Result<String> {
             }
         }
     }
+
     bail!("no name server lists a master")
 }
 
@@ -496,6 +506,7 @@ pub(crate) async fn an_elected_group_outlives_its_leaders_machine(
         nodes.len() == 3,
         "every member should be on a node of its own: {nodes:?}"
     );
+
     let victim = pods.get(&leader).map(node_of).context("no such pod")?;
     let safe = nodes.iter().find(|node| **node != victim);
     let clients = space.clients(safe.map(String::as_str)).await?;
@@ -510,6 +521,7 @@ pub(crate) async fn an_elected_group_outlives_its_leaders_machine(
         lose_machine(&space, flow?, other?, &leader, &victim).await
     };
     let result = result.await;
+
     // The operator is started again even after a failure, because other scenarios need it.
     scale_operator(&space, 1).await?;
     result?;
@@ -534,6 +546,7 @@ async fn lose_machine(
         NodeLossPrediction::ask(space, "demo", node).await?,
         NodeLossPrediction::ask(space, "sync", node).await?,
     ];
+
     world.script("node-down.sh", &[number, "kill"]).await?;
     let goes_on = async {
         wait_for_new_leader(space, leader).await?;
@@ -543,10 +556,12 @@ async fn lose_machine(
         anyhow::Ok((flow.phase().await?, with_failover.phase().await?))
     };
     let reports = goes_on.await;
+
     // The same for the node.
     world.script("node-up.sh", &[number]).await?;
     let (report, promoted) = reports?;
     wait_for_node(world, node).await?;
+
     // The pod's status is outdated until its containers have been restarted.
     wait_until("the member to be back", async || {
         let pod = space.get::<Pod>(leader).await?;
@@ -562,6 +577,7 @@ async fn lose_machine(
         "power cut of the leader's node, no operator",
         &report,
     );
+
     let report = promoted.and(with_failover.end().await?);
     check_send_gap(POWER_GAP, &report)?;
     let what = "power cut of the master's node, no operator";
@@ -693,6 +709,7 @@ async fn check_leader_status(space: &TestNamespace) -> Result<()> {
         told.master.as_ref() == Some(&leader) && told.term.is_some() && told.ready_replicas == 3,
         "{told:?}"
     );
+
     wait_until("the wide row of the cluster", async || {
         let wide = ["get", "rocket", "demo", "--no-headers", "-o", "wide"];
         let row = space.kubectl(&wide).await?;
@@ -736,6 +753,7 @@ async fn keeps_its_majority_when_drained(space: &TestNamespace) -> Result<()> {
         bail!("two should follow: {:?}", roles(&group));
     };
     block_pod_creation(space).await?;
+
     // Kubernetes refuses evictions until it has updated the budget's status.
     wait_until("the first eviction", async || evict(space, &first).await).await?;
     wait_deleted(space, &first, None).await?;

@@ -65,6 +65,7 @@ impl NodeLossPrediction {
             .filter_map(|group| Some(group["name"].as_str()?.to_owned()))
             .collect();
         let admin = RemotingClusterAdmin::default();
+
         wait_until("the prediction to come true", async || {
             let mut working = BTreeSet::new();
             for (name, pod) in space.pods(&self.cluster, "broker").await? {

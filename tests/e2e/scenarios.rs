@@ -221,12 +221,14 @@ async fn chart_installs_the_operator(space: TestNamespace) -> Result<()> {
         Ok(())
     })
     .await?;
+
     // A user would begin with these commands. (`api-resources` also makes kubectl forget its cache
     // from before the definition was installed.)
     let known = space
         .kubectl(&["api-resources", "--api-group=rocketcluster.io"])
         .await?;
     ensure!(known.contains("rocket"), "{known}");
+
     let told = space.kubectl(&["explain", "rocket.spec.mode"]).await?;
     ensure!(told.contains("How the brokers work together"), "{told}");
     Ok(())
@@ -283,9 +285,11 @@ async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
             "beginning with a letter",
         ),
     ];
+
     for (manifest, sentence) in &bad {
         space.expect_rejected(manifest, sentence).await?;
     }
+
     // Changes that would lose something. The cluster is paused, so that nothing is started for this
     // test.
     for mut good in [
@@ -295,6 +299,7 @@ async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
         merge(&mut good["spec"], &json!({"paused": true}));
         space.apply(&good).await?;
     }
+
     const OTHER_LOG: &str = "to and from dledger there is no change in place, because the log formats differ: make a second cluster and migrate";
     for (name, change, sentence) in [
         ("good", json!({"mode": "dledger"}), OTHER_LOG),
@@ -336,6 +341,7 @@ async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
             Err(e) => crate::kubernetes::expect_error_contains(&e, sentence)?,
         }
     }
+
     Ok(())
 }
 
@@ -352,6 +358,7 @@ async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
             &space.kubectl(&["get", "--raw", &path]).await?,
         )?)
     };
+
     let modes = [
         ("single-master", 1),
         ("multi-master", 2),
@@ -359,6 +366,7 @@ async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
         ("2m-2s-sync", 2),
         ("dledger", 1),
     ];
+
     for (mode, _) in modes {
         let empty = json!({
             "groups": null, "replicasPerGroup": null, "namePrefix": null, "resources": null,
@@ -372,6 +380,7 @@ async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
         cluster["spec"]["clusterName"] = Value::Null;
         space.apply(&cluster).await?;
     }
+
     for (mode, groups) in modes {
         let name = format!("m-{mode}");
         wait_until(&format!("the groups of {mode}"), async || {
@@ -389,6 +398,7 @@ async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
         })
         .await?;
     }
+
     // A user who sets the number later gets no conflict with the operator.
     let more = json!({"apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster",
         "metadata": {"name": "m-multi-master"}, "spec": {"mode": "multi-master", "broker": {"groups": 3}}});
@@ -396,6 +406,7 @@ async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
     kubectl.args(["-n", &space.name, "apply", "--server-side", "-f", "-"]);
     run(&mut kubectl, Some(&more.to_string())).await?;
     ensure!(scale("m-multi-master").await?["spec"]["replicas"] == 3);
+
     space
         .kubectl(&["scale", "rocketcluster/m-dledger", "--replicas=2"])
         .await?;
@@ -485,6 +496,7 @@ async fn multi_master_serves_stock_clients(space: TestNamespace) -> Result<()> {
             && status.name_servers.as_ref().is_some_and(|s| s.ready == 2),
         "{status:?}"
     );
+
     let names: Vec<&str> = status.brokers.iter().map(|b| b.name.as_str()).collect();
     ensure!(names == ["broker-0", "broker-1"], "{names:?}");
     for version in JAVA {
@@ -505,6 +517,7 @@ async fn deleted_broker_pod_comes_back_as_it_was(space: TestNamespace) -> Result
     space.wait_ready("demo").await?;
     clients.produce(NAMESRV, "kept", COUNT).await?;
     let pod = space.get::<Pod>("demo-broker-0-0").await?;
+
     let facts = async || -> Result<(Option<String>, Option<String>, Option<String>)> {
         let claim = space
             .get::<PersistentVolumeClaim>("data-demo-broker-0-0")
@@ -526,6 +539,7 @@ async fn deleted_broker_pod_comes_back_as_it_was(space: TestNamespace) -> Result
         before.2.as_deref() == before.1.as_ref().map(|ip| format!("{ip}:10911")).as_deref(),
         "the advertised address is not the Service's: {before:?}"
     );
+
     space
         .api::<Pod>()
         .delete("demo-broker-0-0", &DeleteParams::default())
@@ -539,6 +553,7 @@ async fn deleted_broker_pod_comes_back_as_it_was(space: TestNamespace) -> Result
         before == after,
         "volume, Service and address were {before:?}, are {after:?}"
     );
+
     clients.consume(NAMESRV, "kept", COUNT).await?;
     // The broker also accepts new messages.
     clients
@@ -555,6 +570,7 @@ async fn name_servers_scale_without_a_broker_restart(space: TestNamespace) -> Re
     space.wait_ready("demo").await?;
     let before = pod_incarnations(&space.pods("demo", "broker").await?);
     ensure!(before.len() == 2, "{before:?}");
+
     let flow = clients
         .start_traffic(JAVA[1], NAMESRV, "scaling", RATE)
         .await?;
@@ -571,22 +587,26 @@ async fn name_servers_scale_without_a_broker_restart(space: TestNamespace) -> Re
             .and_then(|s| s.name_servers)
             .context("no name servers")?;
         ensure!(usize::try_from(told.ready)? == replicas, "{told:?}");
+
         wait_until("the surplus name servers to go", async || {
             let pods = space.pods("demo", "namesrv").await?;
             ensure!(pods.len() == replicas, "{:?}", pods.keys());
             Ok(())
         })
         .await?;
+
         // A new client finds every broker, whichever name server it asks.
         clients
             .exchange_go("http://demo-namesrv:9876", &format!("with-{replicas}"), 20)
             .await?;
     }
+
     let after = pod_incarnations(&space.pods("demo", "broker").await?);
     ensure!(
         before == after,
         "a broker restarted: {before:?} became {after:?}"
     );
+
     let report = flow.end().await?;
     ensure!(
         report.refused == 0,
@@ -651,6 +671,7 @@ async fn drift_is_put_back(space: TestNamespace) -> Result<()> {
             "the pod template has {}",
             container["env"]
         );
+
         let now = space.get::<ConfigMap>("demo-broker-0").await?.data;
         ensure!(now == config, "the ConfigMap is {now:?}");
         let service = space
@@ -664,6 +685,7 @@ async fn drift_is_put_back(space: TestNamespace) -> Result<()> {
             "selects {:?}",
             service.selector
         );
+
         space.get::<PodDisruptionBudget>("demo-broker-0").await?;
         space.get::<Service>("demo-broker-0").await.map(drop)
     })
@@ -723,6 +745,7 @@ pub(crate) async fn replace_all(
         },
     )
     .await?;
+
     ensure!(at_once.len() <= 1, "away at once: {at_once:?}");
     Ok(order)
 }
@@ -747,12 +770,14 @@ async fn a_changed_key_rolls_the_brokers_one_by_one(space: TestNamespace) -> Res
         .await?;
     let brokers = space.pods("demo", "broker").await?;
     let name_servers = pod_incarnations(&space.pods("demo", "namesrv").await?);
+
     space
         .patch(
             "demo",
             &json!({"spec": {"broker": {"config": {"flushDiskType": "SYNC_FLUSH"}}}}),
         )
         .await?;
+
     let script = async {
         space.kubectl_wait("demo", "Ready").await?;
         for (name, pod) in space.pods("demo", "broker").await? {
@@ -791,12 +816,14 @@ async fn a_new_image_rolls_everything_one_by_one(space: TestNamespace) -> Result
     space
         .patch("demo", &json!({"spec": {"image": {"tag": tag}}}))
         .await?;
+
     let (a, b) = tokio::join!(
         replace_all(&space, "broker", &brokers),
         replace_all(&space, "namesrv", &name_servers),
     );
     a.and(b)?;
     space.wait_ready("demo").await?;
+
     for pod in space.list::<Pod>("rocketcluster.io/cluster=demo").await? {
         let image = pod
             .spec
@@ -810,6 +837,7 @@ async fn a_new_image_rolls_everything_one_by_one(space: TestNamespace) -> Result
             pod.name_any()
         );
     }
+
     no_warnings(&space).await?;
     let report = flow.end().await?;
     space
@@ -826,6 +854,7 @@ async fn a_broken_object_stops_no_other(space: TestNamespace) -> Result<()> {
         json!({"config": {"listenPort": 1, "brokerName": "mine"}}),
     );
     space.apply(&broken).await?;
+
     // This image does not exist, so the pods never start. Other clusters must not wait for them.
     let mut stuck = cluster("stuck", "single-master", json!({}));
     merge(
@@ -836,6 +865,7 @@ async fn a_broken_object_stops_no_other(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))
         .await?;
+
     let message = wait_until("the broken one to be told", async || {
         condition(
             &space.get::<RocketCluster>("broken").await?,
@@ -844,21 +874,25 @@ async fn a_broken_object_stops_no_other(space: TestNamespace) -> Result<()> {
         )
     })
     .await?;
+
     for key in ["listenPort", "brokerName"] {
         ensure!(
             message.contains(key),
             "both wrong keys should be told: {message}"
         );
     }
+
     space.wait_ready("demo").await?;
     ensure!(
         space.pods("broken", "broker").await?.is_empty(),
         "the broken one has pods"
     );
+
     wait_until("the stuck one to be told", async || {
         condition(&space.get("stuck").await?, "Ready", "False")
     })
     .await?;
+
     // After the correction the cluster starts by itself.
     space
         .patch(
@@ -885,6 +919,7 @@ async fn a_deleted_cluster_leaves_only_what_it_should(space: TestNamespace) -> R
     space
         .kubectl(&["delete", "rocketcluster", "keeps", "drops"])
         .await?;
+
     async fn left<K: NamespacedResource>(
         space: &TestNamespace,
         cluster: &str,
@@ -900,6 +935,7 @@ async fn a_deleted_cluster_leaves_only_what_it_should(space: TestNamespace) -> R
         );
         Ok(())
     }
+
     wait_until("the objects to be gone", async || {
         let mut found = Vec::new();
         for cluster in ["keeps", "drops"] {
@@ -915,6 +951,7 @@ async fn a_deleted_cluster_leaves_only_what_it_should(space: TestNamespace) -> R
         Ok(())
     })
     .await?;
+
     let claims: Vec<String> = space
         .list::<PersistentVolumeClaim>("")
         .await?
@@ -925,6 +962,7 @@ async fn a_deleted_cluster_leaves_only_what_it_should(space: TestNamespace) -> R
         claims == ["data-keeps-broker-0-0", "data-keeps-namesrv-0"],
         "claims left: {claims:?}"
     );
+
     // A new cluster with the same name uses the old volume with its messages.
     space
         .apply(&cluster("keeps", "single-master", json!({})))
@@ -969,11 +1007,13 @@ async fn a_restarted_operator_touches_nothing(space: TestNamespace) -> Result<()
     let operators = Api::<Pod>::namespaced(space.world.client.clone(), OPERATOR_NAMESPACE);
     let of_ours = ListParams::default().labels("app.kubernetes.io/name=rocketcluster-operator");
     let old: Vec<Pod> = operators.list(&of_ours).await?.items;
+
     for pod in &old {
         operators
             .delete(&pod.name_any(), &DeleteParams::default())
             .await?;
     }
+
     wait_until("a new operator", async || {
         let pods = operators.list(&of_ours).await?.items;
         ensure!(
@@ -984,6 +1024,7 @@ async fn a_restarted_operator_touches_nothing(space: TestNamespace) -> Result<()
         Ok(())
     })
     .await?;
+
     // The operator carries out a change, so it has looked at all clusters.
     space
         .apply(&cluster("second", "single-master", json!({})))

@@ -95,6 +95,7 @@ async fn change_tls_secret(space: &TestNamespace) -> Result<()> {
     let data = security::issue_certificate(&demo, &security::generate_ca("demo", now)?, now)?;
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "mine"}, "stringData": data});
     space.apply(&secret).await?;
+
     let mut always_checked = true;
     wait_until("all pods to use only the new Secret", async || {
         let pods = space.list::<Pod>("rocketcluster.io/cluster=demo").await?;

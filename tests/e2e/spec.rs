@@ -65,12 +65,14 @@ pub(crate) async fn images_are_pinned_by_digest(space: TestNamespace) -> Result<
         ("nameServer", "demo-namesrv-0"),
         ("broker", "demo-broker-0-0"),
     ];
+
     for (field, pod) in pods {
         let pod = json!(space.get::<Pod>(pod).await?);
         let id = pod["status"]["containerStatuses"][0]["imageID"].as_str();
         let (_, digest) = id.and_then(|id| id.split_once('@')).context("no digest")?;
         digests[field] = json!(digest);
     }
+
     let image = json!({"spec": {"image": {"tag": "label", "digests": digests}}});
     space.patch("demo", &image).await?;
     space.wait_ready("demo").await?;
@@ -80,6 +82,7 @@ pub(crate) async fn images_are_pinned_by_digest(space: TestNamespace) -> Result<
         let digest = image.and_then(|image| Some(image.split_once(":label@")?.1));
         ensure!(digest == digests[field].as_str(), "{image:?}");
     }
+
     Ok(())
 }
 
@@ -118,6 +121,7 @@ pub(crate) async fn features_survive_losing_their_fields(space: TestNamespace) -
         let demo = Patch::Apply(demo);
         api.patch("demo", &manager, &demo).await
     };
+
     apply(json!({
         "security": {"authentication": {"mode": "Permissive"}, "tls": {"mode": "Permissive", "requireClientCertificates": true}},
         "console": {"signIn": false, "ingress": {"path": "/mq"}},
@@ -134,6 +138,7 @@ pub(crate) async fn features_survive_losing_their_fields(space: TestNamespace) -
         "broker": {"failover": {}, "backup": {"to": "s3://b", "drill": {}}},
     });
     let stored = apply(expected.clone()).await?.spec;
+
     expected["mode"] = json!("2m-2s-sync");
     expected["paused"] = json!(true);
     expected["security"]["caRenewal"] = json!({"generation": 2});

@@ -75,6 +75,7 @@ fn replaced(page: &str, rows: &[String], cluster: &str) -> Result<String> {
         .collect();
     all.extend(rows.iter().map(|line| (key(line), line.trim_end())));
     let mut table = format!("Last run: {cluster}.\n\n{HEAD}");
+
     for line in all.values() {
         writeln!(table, "{line}")?;
     }

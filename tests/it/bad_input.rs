@@ -84,6 +84,7 @@ async fn malformed_frames_end_their_connection_and_no_other() {
             ),
         ),
     ];
+
     for address in [
         rig.name_server.address(),
         rig.broker.state.node.listen_address(),
@@ -103,6 +104,7 @@ async fn malformed_frames_end_their_connection_and_no_other() {
             response_code::REQUEST_CODE_NOT_SUPPORTED
         );
     }
+
     assert_serving(&rig).await;
     rig.stop().await;
 }
@@ -121,6 +123,7 @@ async fn requests_without_sense_are_refused_with_a_text() {
             assert_eq!(response.remark.unwrap(), " request type 9999 not supported");
         }
     }
+
     // Requests without header fields, with a field of the wrong type, or with an unexpected body.
     for (address, codes) in [
         (
@@ -180,6 +183,7 @@ async fn requests_without_sense_are_refused_with_a_text() {
             }
         }
     }
+
     assert_serving(&rig).await;
     rig.stop().await;
 }
@@ -195,6 +199,7 @@ async fn hold_incomplete_frames() {
     let rig = TestCluster::start().await;
     let mut held = Vec::new();
     let before = allocated_bytes();
+
     // 200 connections announce frames of 16 MiB and send only a few bytes. Reserving the announced
     // memory would need 3 GiB.
     for _ in 0..100 {
@@ -211,12 +216,14 @@ async fn hold_incomplete_frames() {
             held.push(stream);
         }
     }
+
     assert_serving(&rig).await;
     let grown = allocated_bytes().saturating_sub(before);
     assert!(
         grown < 256 * 1024 * 1024,
         "{grown} bytes for frames that hardly began"
     );
+
     drop(held);
     assert_serving(&rig).await;
     rig.stop().await;

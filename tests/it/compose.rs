@@ -125,6 +125,7 @@ fn every_volume_is_declared_and_every_address_is_unique() {
     let mut used = BTreeSet::new();
     let mut addresses = BTreeSet::new();
     let mut published = BTreeSet::new();
+
     for (name, service) in &services {
         for (volume, _) in mounts(service).1 {
             assert!(used.insert(volume.clone()), "{volume} is used twice");
@@ -137,6 +138,7 @@ fn every_volume_is_declared_and_every_address_is_unique() {
             assert!(addresses.insert(address), "{address} is given twice");
         }
     }
+
     assert_eq!(used.iter().collect::<BTreeSet<_>>(), declared);
     assert_eq!(addresses.len(), services.len() - 1, "all but the tools");
     let text = fs::read_to_string(compose_dir().join("docker-compose.yml")).unwrap();
@@ -171,6 +173,7 @@ fn its_property_files_make_two_sync_masters_with_a_slave_each() {
         );
         assert_eq!(values["namesrvAddr"], "namesrv-0:9876;namesrv-1:9876");
         assert_eq!(values["storePathRootDir"], "/data/store");
+
         let wanted = [
             port("listenPort") - 2,
             port("listenPort"),
@@ -181,6 +184,7 @@ fn its_property_files_make_two_sync_masters_with_a_slave_each() {
             wanted.map(|p| (p, p)).into(),
             "{name}: clients are told these ports, so they are published as they are"
         );
+
         // The address for external clients comes from an environment variable that the broker
         // reads. If it is empty, it counts as not set.
         let variables = service["environment"].as_object().unwrap();
@@ -188,16 +192,19 @@ fn its_property_files_make_two_sync_masters_with_a_slave_each() {
             variables.keys().collect::<Vec<_>>(),
             [&environment_name("brokerIP1")]
         );
+
         let mut with_environment = config.clone();
         with_environment
             .apply_environment(|name| Some(plain(variables.get(name)?.as_str()?)))
             .unwrap();
         assert_eq!(with_environment.values(), values);
+
         groups
             .entry(values["brokerName"].clone())
             .or_default()
             .push((config.broker_id, config.broker_role));
     }
+
     assert_eq!(groups.keys().collect::<Vec<_>>(), ["broker-a", "broker-b"]);
     for (name, mut members) in groups {
         members.sort_by_key(|(id, _)| *id);
@@ -233,5 +240,6 @@ fn its_name_servers_know_every_key_and_are_published() {
             "{name}"
         );
     }
+
     assert_eq!(seen, 2);
 }

@@ -593,6 +593,7 @@ async fn join(rig: &TestCluster, group: &str, topic: &str) -> RecordingClient {
             .then(|| RemotingCommand::response(protocol::response_code::SYSTEM_ERROR))
     });
     client.create_group(group).await;
+
     let heartbeat = HeartbeatData {
         client_id: format!("{group}-member"),
         consumer_data_set: vec![ConsumerData {
@@ -717,6 +718,7 @@ async fn only_the_group_that_is_slower_than_its_producers_is_called_slow() {
     members[0].create_topic("orders", 1).await;
     let browser = ConsoleClient::start(&rig, false).await;
     let mut sent = 0;
+
     let page = eventually("the diagnosis", async || {
         for _ in 0..4 {
             members[0].produce("orders", 0, "order", "").await;
@@ -733,6 +735,7 @@ async fn only_the_group_that_is_slower_than_its_producers_is_called_slow() {
     })
     .await;
     assert!(page["consumedPerSecond"].as_f64() < page["producedPerSecond"].as_f64());
+
     let is_summed = |page: &Value| page["consumers"]["lag"] == sent - sent / 4 + 1;
     let first = browser.json("/cluster.json", is_summed).await;
     assert_eq!(first["consumers"]["groups"][0]["name"], "half");
@@ -794,6 +797,7 @@ async fn decided_transactions_are_not_pending() {
         ("commitOrRollback", "12"),
     ];
     client.ok(request_code::END_TRANSACTION, &rollback).await;
+
     let browser = ConsoleClient::start(&rig, false).await;
     let expected = json!([{"broker": "broker-a", "open": 2, "isUpperBound": false}]);
     let is_counted = |page: &Value| page["transactions"] == expected;

@@ -25,6 +25,7 @@ pub(crate) fn assert_section(page: &str, name: &str, expected: &str) {
     let to = text
         .find(&end)
         .unwrap_or_else(|| panic!("{page} has no mark {end}"));
+
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&path, format!("{}{expected}{}", &text[..from], &text[to..])).unwrap();
     } else {
@@ -147,6 +148,7 @@ fn the_site_has_every_page_and_no_broken_link() {
             "docs/SUMMARY.md lacks {name}"
         );
     }
+
     for (name, page) in &pages {
         let directory = name.rsplit_once('/').map_or("", |(directory, _)| directory);
         for link in links(page) {
@@ -162,6 +164,7 @@ fn the_site_has_every_page_and_no_broken_link() {
                 assert!(image.exists(), "docs/{name}: no image {link}");
                 continue;
             }
+
             let found = pages
                 .get(&target)
                 .unwrap_or_else(|| panic!("docs/{name}: no page {link}"));
@@ -187,6 +190,7 @@ fn every_page_and_section_that_is_named_outside_of_the_site_exists() {
             paths.extend(entries.map(|entry| entry.path()));
             continue;
         }
+
         let is_text = |end: &str| ["md", "rs", "yaml", "yml", "sh", "html"].contains(&end);
         if !path
             .extension()
@@ -195,6 +199,7 @@ fn every_page_and_section_that_is_named_outside_of_the_site_exists() {
         {
             continue;
         }
+
         for found in mention.captures_iter(&fs::read_to_string(&path).unwrap()) {
             let exists = pages.get(&found[1]).is_some_and(|page| {
                 found

@@ -38,12 +38,14 @@ fn no_dynamic_key_is_read_from_the_settings_of_the_start() {
     sources(&broker.join("src"), &mut files);
     sources(&broker.join("core/src"), &mut files);
     assert!(files.len() > 30);
+
     let dynamic: Vec<String> = KEYS
         .iter()
         .filter(|key| key.mutability == ConfigKeyMutability::Dynamic)
         .map(|key| field(key.name))
         .collect();
     assert!(dynamic.contains(&"max_message_size".to_owned()));
+
     let mut wrong = Vec::new();
     for file in files {
         // These two files contain the table of keys, and the computation of the store's settings.
@@ -68,5 +70,6 @@ fn no_dynamic_key_is_read_from_the_settings_of_the_start() {
             }
         }
     }
+
     assert_eq!(wrong, [""; 0]);
 }

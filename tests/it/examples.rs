@@ -57,6 +57,7 @@ fn every_example_renders_files_that_the_servers_read_without_a_warning() {
             assert_eq!(value("mappedFileSizeCommitLog"), "67108864");
             BrokerSettings::new(config).unwrap();
         }
+
         assert_eq!(seen, brokers, "{name}: {files:?}");
     }
 }

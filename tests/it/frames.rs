@@ -183,6 +183,7 @@ fn replay_order(code: i32) -> u8 {
 async fn recorded_requests_get_answers_of_the_recorded_shape() {
     let rig = TestCluster::start().await;
     let client = RemotingClient::new(ClientConfig::default());
+
     // The broker may send requests to the recorded consumer over this connection; it does not
     // support them.
     client.set_handler(|_, request| Some(RemotingCommand::not_supported(request.code)));
@@ -192,6 +193,7 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
     all.sort_by_key(|exchange| replay_order(exchange.code));
     let mut compared = 0;
     let mut wrong = Vec::new();
+
     for exchange in &all {
         let address = if exchange.to_name_server {
             &name_server
@@ -204,6 +206,7 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
             "100".clone_into(suspend);
         }
         let oneway = request.is_oneway();
+
         let answer = if oneway {
             // A request with a response follows, so that this one has been handled.
             client.oneway(address, request).await.unwrap();
@@ -215,6 +218,7 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
             let request = harness::always_answered(request);
             client.invoke(address, request, TIMEOUT).await
         };
+
         let place = &exchange.place;
         let ours = answer.unwrap_or_else(|error| panic!("{place}: {error}"));
         let Some(recorded) = exchange.answer.as_ref().filter(|_| !oneway) else {
@@ -228,6 +232,7 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
             assert_eq!(ours.code, 3, "{place}");
             continue;
         }
+
         // The topics and groups of recorded pops are not there.
         if POPS.contains(&exchange.code) && ours.code != response_code::SUCCESS {
             continue;
@@ -243,6 +248,7 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
             }
             continue;
         }
+
         compared += 1;
         let fields = difference(&names(&ours), &names(recorded));
         if !fields.is_empty() {
@@ -259,6 +265,7 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
             _ => {}
         }
     }
+
     assert!(
         wrong.is_empty(),
         "{} of {compared}:\n{}",
@@ -266,6 +273,7 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
         wrong.join("\n")
     );
     assert!(compared > 300, "only {compared} answers were compared");
+
     println!("{compared} answers compared");
     client.shutdown().await;
     rig.stop().await;

@@ -24,6 +24,7 @@ async fn start(messages: &[(&str, i64)]) -> TestCluster {
     created.unwrap();
     let route = eventually("the route", async || admin.require_route("chat").await).await;
     let (queue, _) = &publish_queues(&route, "chat")[0];
+
     for (name, count) in messages {
         let properties = format!("__LITE_TOPIC\u{1}{name}");
         for _ in 0..*count {
@@ -36,6 +37,7 @@ async fn start(messages: &[(&str, i64)]) -> TestCluster {
         })
         .await;
     }
+
     rig
 }
 

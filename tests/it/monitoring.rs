@@ -231,6 +231,7 @@ fn each_alert_has_a_section_that_says_what_to_do_and_a_test() {
     {
         assert!(alert_names.contains(&alert), "{alert}");
     }
+
     for (alert, runbook) in alert_names.iter().zip(runbooks) {
         assert!(page.contains(&format!("\n### {alert}\n")), "{alert}");
         let section = alert.to_lowercase();

@@ -298,6 +298,7 @@ async fn topics_and_groups_are_changed_in_batches_and_versions_tell_of_it() {
     let brokers = RemotingMetadataAdmin::default();
     let topic = MetadataResourceKind::Topic;
     let group = MetadataResourceKind::ConsumerGroup;
+
     // Few names are read one by one, and many with the whole table.
     for (kind, count, mut spec) in [
         (
@@ -349,10 +350,12 @@ async fn topics_and_groups_are_changed_in_batches_and_versions_tell_of_it() {
         let before = version().await;
         let batch = changes().await;
         assert_eq!((batch.len(), version().await), (count, before));
+
         brokers.change(&address, &batch).await.unwrap();
         assert_eq!(changes().await, []);
         assert_ne!(version().await, before);
     }
+
     rig.stop().await;
 }
 

@@ -77,6 +77,7 @@ impl MasterSlavePair {
                 ha_address: Some(stream.address().to_string()),
             }
         });
+
         let pair = Self {
             master,
             slave,
@@ -132,6 +133,7 @@ impl MasterSlavePair {
         let one = log(&self.master);
         let other = log(&self.slave);
         assert!(one == other, "the logs differ");
+
         self.slave
             .state
             .update_config(|c| c.slave_read_enable = true);
@@ -153,6 +155,7 @@ impl MasterSlavePair {
                     }
                 }
             }
+
             for (body, at) in acknowledged {
                 assert_eq!(found.get(at).map(Vec::as_slice), Some(body.as_bytes()));
             }
@@ -268,6 +271,7 @@ async fn a_synchronous_master_cut_off_from_its_slave_says_so_and_recovers() {
     let response = pair.send("nobody answers").await;
     assert_eq!(response.code, response_code::FLUSH_SLAVE_TIMEOUT);
     assert!(begun.elapsed() >= Duration::from_millis(SLAVE_TIMEOUT_MS.unsigned_abs().into()));
+
     eventually("the silent slave is given up", async || !pair.has_slave()).await;
     let response = pair.send("nobody is there").await;
     assert_eq!(response.code, response_code::SLAVE_NOT_AVAILABLE);
@@ -276,6 +280,7 @@ async fn a_synchronous_master_cut_off_from_its_slave_says_so_and_recovers() {
     pair.set_slave_timeout(NEVER_MS);
     let last = pair.send("last").await;
     assert_eq!(last.code, response_code::SUCCESS, "{:?}", last.remark);
+
     acknowledged.insert("last".to_owned(), queue_position(&last));
     pair.assert_replicated(&acknowledged).await;
     pair.stop().await;
@@ -365,11 +370,13 @@ async fn a_link_that_is_deaf_in_one_direction_acknowledges_nothing_it_did_not_he
         pair.set_slave_timeout(SLAVE_TIMEOUT_MS);
         let code = pair.send("one way").await.code;
         assert_eq!(code, response_code::FLUSH_SLAVE_TIMEOUT, "{direction:?}");
+
         pair.heal();
         eventually("it is back", async || pair.has_slave()).await;
         pair.set_slave_timeout(NEVER_MS);
         let last = pair.send("last").await;
         assert_eq!(last.code, response_code::SUCCESS, "{direction:?}");
+
         let acknowledged = AckedMessages::from([("last".to_owned(), queue_position(&last))]);
         pair.assert_replicated(&acknowledged).await;
         pair.stop().await;
@@ -380,6 +387,7 @@ async fn a_link_that_is_deaf_in_one_direction_acknowledges_nothing_it_did_not_he
 async fn a_stream_torn_anywhere_goes_on_without_a_gap() {
     let pair = MasterSlavePair::start(BrokerRole::AsyncMaster, SILENCE_MS).await;
     let load = LoadGenerator::start(&pair);
+
     // The connection is cut within the header, at its end, within the first message, within a later
     // one, and within a later chunk.
     for tear_after in [1, 8, 12, 13, 40, 777, 33_333] {
@@ -399,6 +407,7 @@ async fn a_stream_torn_anywhere_goes_on_without_a_gap() {
         pair.heal();
         eventually("the slave follows", async || pair.has_slave()).await;
     }
+
     let (acknowledged, codes) = load.end().await;
     assert_eq!(codes.len(), 1, "{codes:?}");
     pair.assert_replicated(&acknowledged).await;
@@ -433,8 +442,10 @@ async fn run_random_faults(role: BrokerRole) {
         }
         tokio::time::sleep(Duration::from_millis(50 + rng.u64(..400))).await;
     }
+
     pair.heal();
     eventually("the slave follows", async || pair.has_slave()).await;
+
     // Some seeds let no send through while the faults last.
     let count = || load.acknowledged.lock().unwrap().len();
     let before = count();
@@ -445,6 +456,7 @@ async fn run_random_faults(role: BrokerRole) {
         acknowledged.len(),
         pair.stream.connections()
     );
+
     pair.assert_replicated(&acknowledged).await;
     pair.stop().await;
 }
@@ -479,6 +491,7 @@ async fn a_clock_that_jumps_disturbs_neither_the_stream_nor_who_waits_for_it() {
         }
         assert!(pair.has_slave() && pair.slave.state.metadata_sync.is_master_reachable());
     }
+
     pair.assert_replicated(&acknowledged).await;
     pair.stop().await;
 }

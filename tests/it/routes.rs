@@ -56,5 +56,6 @@ async fn a_topic_that_was_created_has_a_route() {
         );
         assert_eq!(brokers_of(&rig, &topic).await, 1, "{topic}");
     }
+
     rig.stop().await;
 }

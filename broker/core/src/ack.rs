@@ -776,12 +776,14 @@ mod tests {
                     .is_none()
             );
         }
+
         assert!(
             table
                 .wait(SendAckLevel::Flushed, &a, answer(4, 150), || 0)
                 .is_none()
         );
         assert_eq!((table.waiting(), table.bytes_in_flight()), (4, 400));
+
         table.release(&marks(100, 0), 0);
         assert_eq!((sent(&a), sent(&b)), (vec![], vec![(2, 0)]));
         table.release(&marks(300, 120), 0);
@@ -810,12 +812,14 @@ mod tests {
             let back = table.wait(Confirmed, &a, answer(opaque, end), || 0);
             assert!(back.is_none());
         }
+
         let at_the_end = CommitLogWatermarks {
             written: 400,
             ..marks(300, 200)
         };
         table.begin_epoch(at_the_end, u64::MAX);
         assert_eq!(sent(&a), [(1, 0), (2, UNKNOWN)]);
+
         let late = |level, end_phy_offset| {
             let late = SendAck {
                 end_phy_offset,
@@ -827,6 +831,7 @@ mod tests {
             assert_eq!([late(level, last), late(level, last + 1)], [0, UNKNOWN]);
         }
         assert_eq!(late(Confirmed, 0), UNKNOWN, "it has appended nothing");
+
         table.forget_ended_epoch();
         assert_eq!(late(Confirmed, 100), UNKNOWN);
         table.begin_epoch(at_the_end, u64::MAX);
@@ -842,6 +847,7 @@ mod tests {
                 .wait(SendAckLevel::Flushed, &a, answer(1, 200), || 0)
                 .is_none()
         );
+
         table.expire(Instant::now() - Duration::from_secs(1), 0);
         assert_eq!(sent(&a), []);
         table.expire(Instant::now(), 0);
@@ -851,6 +857,7 @@ mod tests {
                 .wait(SendAckLevel::Confirmed, &a, answer(2, 200), || 0)
                 .is_none()
         );
+
         table.fail_all("the disk failed");
         assert_eq!(sent(&a), [(2, response_code::SYSTEM_ERROR)]);
         assert_eq!((table.waiting(), table.bytes_in_flight()), (0, 0));
@@ -894,11 +901,13 @@ mod tests {
         );
         assert_eq!(half.ext("transactionId"), Some("U"));
         assert_eq!(half.ext("queueOffset"), Some("7"));
+
         let ended = written(SendAckPayload::Done, response_code::SUCCESS);
         assert_eq!(
             (ended.code, ended.opaque, ended.ext_fields.len()),
             (0, 1, 0)
         );
+
         let late = written(SendAckPayload::Done, response_code::FLUSH_DISK_TIMEOUT);
         assert_eq!(late.code, response_code::FLUSH_DISK_TIMEOUT);
     }

@@ -383,16 +383,19 @@ mod tests {
             read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],
             2
         );
+
         fs::write(&path, r#"{"offsetTable":{"a":"#).unwrap();
         assert_eq!(
             read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],
             1
         );
+
         fs::write(&path, "").unwrap();
         assert_eq!(
             read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],
             1
         );
+
         fs::remove_file(&path).unwrap();
         assert_eq!(
             read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],

@@ -607,6 +607,7 @@ mod tests {
             HalfMessageState::Moved,
             HalfMessageState::Moved,
         ];
+
         for (offset, half_state) in (64..264).zip(all.into_iter().cycle()) {
             half_states.set(offset, half_state);
         }
@@ -617,11 +618,13 @@ mod tests {
             (half_states.get(63), half_states.get(264)),
             (HalfMessageState::Open, HalfMessageState::Open)
         );
+
         let open: Vec<i64> = std::iter::successors(half_states.next_open(64, 264), |o| {
             half_states.next_open(o + 1, 264)
         })
         .collect();
         assert_eq!(open, (65..264).step_by(4).collect::<Vec<_>>());
+
         half_states.forget_before(130);
         assert_eq!(
             (half_states.first_offset, half_states.get(131)),
@@ -662,6 +665,7 @@ mod tests {
             table.finish(half(10), END),
             FinishHalfMessageOutcome::Already
         );
+
         now(table.finish_undecided(half(11), END));
         assert_eq!(
             table.finish(half(12), END),
@@ -741,6 +745,7 @@ mod tests {
             table.finish(half(3), END),
             FinishHalfMessageOutcome::NotKnown
         );
+
         let late = table.invalidate();
         let generation = table.invalidate();
         let mut reading =
@@ -753,6 +758,7 @@ mod tests {
         ] {
             reading.op(offset, half_state);
         }
+
         assert!(!table.replace(
             HalfMessageTableLoader::new(HalfAndOpConsumerOffsets::default(), END),
             late
@@ -764,11 +770,13 @@ mod tests {
             table.finish(half(1), END),
             FinishHalfMessageOutcome::Already
         );
+
         // This message is below the committed offset, and no op message that was read refers to it.
         assert_eq!(
             table.finish(half(0), END),
             FinishHalfMessageOutcome::Forgotten
         );
+
         table.undo_finish(now(table.finish_undecided(half(0), END)));
         assert_eq!(table.open(0, 6, 9), [3, 5]);
     }
@@ -794,6 +802,7 @@ mod tests {
             commit_log,
         };
         assert_eq!(table.advance(ends(0, 2, 100), 100), None);
+
         now(table.finish(half(0), END));
         // At the last call, no message was finished yet.
         assert_eq!(table.advance(ends(1, 2, 200), 100), None);
@@ -804,6 +813,7 @@ mod tests {
             Some(HalfAndOpConsumerOffsets { half: 1, op: 0 }),
             "the op queue may name the second one, which is open"
         );
+
         now(table.finish(half(1), END));
         for _ in 0..2 {
             assert_eq!(table.advance(ends(2, 2, 400), 400), None);
@@ -822,6 +832,7 @@ mod tests {
             now(table.finish(half(offset), END));
         }
         assert_eq!(table.count(end), 0);
+
         let words = table.table.lock().half_states.words.len();
         assert!(words as i64 <= REMEMBERED / STATES_PER_WORD + 1, "{words}");
         assert!(

@@ -212,6 +212,7 @@ mod tests {
             "djEgVCBicm9rZXItYSAxNzk3NTU4MDgwMDAxIDBBMDAwMDAxMDAwMTAwMDAwMDAwMDAwMDAwMDAwMDAw"
         );
         assert_eq!(RecallHandle::decode(&text), Some(handle));
+
         for wrong in [
             "",
             "v1",

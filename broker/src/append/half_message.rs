@@ -289,6 +289,7 @@ mod tests {
         }
         .encode(&mut bytes)
         .unwrap();
+
         bytes
     }
 
@@ -339,6 +340,7 @@ mod tests {
             half.matches("P", 5, 4_712).unwrap_err().to_string(),
             "The commit log offset wrong"
         );
+
         let other = record("T", b"x", half.record.properties, 0);
         assert!(HalfMessage::parse(&other).is_none());
     }
@@ -436,6 +438,7 @@ mod tests {
             (copy.offset.original_queue_offset, copy.check_times),
             (5, Some(1))
         );
+
         copy.offset.queue_offset = 9;
         let again = copy.copied_properties(Some(2));
         let origin = find_property(&again, "TRAN_PREPARED_QUEUE_OFFSET");

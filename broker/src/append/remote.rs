@@ -109,6 +109,7 @@ mod tests {
                 ..BrokerData::default()
             });
         }
+
         let found = destinations(&route, "own");
         let addresses: Vec<_> = found.iter().map(|one| &*one.address).collect();
         assert_eq!(addresses, ["z0", "a0", "d0"]);

@@ -560,6 +560,7 @@ mod tests {
         }
         .encode(&mut bytes)
         .unwrap();
+
         // Nothing of the message before stays.
         let mut got = Message {
             user_properties: [("size".to_owned(), "1".to_owned())].into(),
@@ -570,16 +571,19 @@ mod tests {
             }),
             ..Message::default()
         };
+
         let bytes = Bytes::from(bytes);
         let record = MessageRecordView::parse(&bytes).unwrap();
         StoredToGrpcMessageConverter::default().fill(&mut got, &record, &bytes);
         assert_eq!(got.body, text);
         assert_eq!(got.user_properties.len(), 1);
+
         let system = got.system_properties.unwrap();
         assert_eq!(
             (&*system.message_id, system.tag.as_deref()),
             ("ID", Some("t"))
         );
+
         let born = system.born_timestamp.unwrap();
         assert_eq!((born.seconds, born.nanos), (1, 500_000_000));
         assert_eq!((system.keys.len(), system.message_group), (0, None));

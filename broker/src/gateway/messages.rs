@@ -528,6 +528,7 @@ mod tests {
             (sent.0.message_type, &*sent.0.body),
             (message_type::FIFO, &b"body"[..])
         );
+
         for (name, value) in [
             ("colour", "red"),
             ("UNIQ_KEY", "01ID"),
@@ -539,6 +540,7 @@ mod tests {
             let found = find_property(&sent.1, name);
             assert_eq!(found, Some(value.as_bytes()), "{name}");
         }
+
         let wrong = |change: &dyn Fn(&mut Message)| {
             let mut message = message(SystemProperties::default());
             change(&mut message);

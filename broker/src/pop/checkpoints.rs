@@ -381,12 +381,14 @@ mod tests {
             format!(r#"{{"bm":2,{batch},"d":[0,1,3,4,9],"it":60000,"n":5,"ro":0,"rp":null}}"#);
         assert!(open.add(0, b"ck", checkpoint.as_bytes()));
         assert!(open.add(1, b"ack", format!(r#"{{"ao":10,{batch}}}"#).as_bytes()));
+
         let several = format!(r#"{{"ao":0,"aol":[7,11],{batch}}}"#);
         assert!(open.add(2, b"bAck", several.as_bytes()));
         let other = format!(r#"{{"ao":16,{}}}"#, batch.replace("1000", "1001"));
         assert!(open.add(3, b"ack", other.as_bytes()));
         assert!(!open.add(4, b"ck", b"{}") && !open.add(5, b"", b""));
         assert_eq!(open.take_ended(61_000), []);
+
         let ended = open.take_ended(61_001);
         let messages: Vec<_> = ended
             .iter()

@@ -238,6 +238,7 @@ mod tests {
         assert_eq!(of(AllocateStrategy::Average, &three, "c", None), [6, 7]);
         assert_eq!(of(AllocateStrategy::Circle, &three, "b", None), [1, 4, 7]);
         assert!(of(AllocateStrategy::Average, &three, "d", None).is_empty());
+
         // Who pops gets a queue that stands for all of its broker.
         for share in [-1, 0, 2, 9] {
             assert_eq!(
@@ -245,6 +246,7 @@ mod tests {
                 [-1]
             );
         }
+
         assert_eq!(
             of(AllocateStrategy::Average, &three, "c", Some(1)),
             [0, 1, 2, 6, 7]

@@ -257,6 +257,7 @@ mod tests {
             alter(None, "+message.type=WRONG").unwrap_err().to_string(),
             "value is not in set: [UNSPECIFIED, TRANSACTION, FIFO, MIXED, DELAY, NORMAL]"
         );
+
         for wrong in [
             "-message.type",
             "+nonsense=1",
@@ -269,6 +270,7 @@ mod tests {
         ] {
             assert!(alter(None, wrong).is_err(), "{wrong}");
         }
+
         for wrong in ["+queue.type=BatchCQ", "-queue.type", "-reserve.time"] {
             assert!(alter(Some(fifo.clone()), wrong).is_err(), "{wrong}");
         }
@@ -287,6 +289,7 @@ mod tests {
             ),
             ("T", true, usize::MAX)
         );
+
         for wrong in [
             "+message.type=LITE",
             "+lite.bind.topic=a$b",

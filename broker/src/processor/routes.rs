@@ -821,6 +821,7 @@ mod tests {
                 ..crate::BrokerConfig::default()
             };
             change(&mut config);
+
             let settings = crate::BrokerSettings::new(config).unwrap();
             let running = crate::Broker::start(settings).await.unwrap();
             let dispatcher = Arc::new(RequestDispatcher {
@@ -885,8 +886,10 @@ mod tests {
                 };
                 credentials.sign(&mut command);
             }
+
             let before = self.refusals();
             let mut local = RemotingConnectionState::default();
+
             // The second decision may use what was remembered of the first.
             for _ in 0..2 {
                 if is_typed {
@@ -903,6 +906,7 @@ mod tests {
                     self.check(&command, &mut local);
                 }
             }
+
             let refused = self.refusals() - before;
             assert!([0, 2].contains(&refused), "{}", command.code);
             refused == 0

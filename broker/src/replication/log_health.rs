@@ -111,6 +111,7 @@ mod tests {
         };
         assert!(!room.accepts_appends(full, now));
         assert!(room.accepts_appends(log(9, 9), now));
+
         let bounded = CommitLogHealthSample {
             is_below_append_limits: false,
             ..log(9, 9)

@@ -45,6 +45,7 @@ impl History {
                 request,
             );
         }
+
         for group in GROUPS.into_iter().chain(self.lite_groups()) {
             let request = || {
                 let attributes = attributes_of(group);
@@ -180,6 +181,7 @@ impl History {
                 r#"{{"username":"{USER}","password":"{password}"}}"#
             ));
         let begin = self.log_end();
+
         self.administer(
             request,
             Event::Configured(Setting::PasswordOfUser(USER), value),

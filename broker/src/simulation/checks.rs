@@ -32,6 +32,7 @@ impl History {
             let known = self.model.state.queue(queue).len() as i64;
             let end = self.store().max_offset(topic, queue_id);
             assert!(end >= known, "{queue:?} ends at {end} instead of {known}");
+
             for offset in known..end {
                 let units = self
                     .store()
@@ -75,6 +76,7 @@ impl History {
                 copies.push(QueueEntry { number, record });
             }
         }
+
         for copy in copies {
             self.record(begin, Event::Requeued(copy));
         }
@@ -113,6 +115,7 @@ impl History {
             let is_equal = positions.eq(entries[first..].iter().map(|entry| entry.record.start));
             assert!(is_equal, "{queue:?} has {units:?} instead of {entries:?}");
         }
+
         for entry in state.queue((COMPACTED_TOPIC, 0)) {
             let newest = state.newest_of_key(key_of(entry.number)).unwrap();
             assert!(newest.record.start >= min, "the key of {newest:?} is lost");
@@ -130,6 +133,7 @@ impl History {
                 "the offset of {queue:?} is {offset:?}, not one of {allowed:?}"
             );
         }
+
         let modes = GROUPS.map(|group| TOPICS.map(|topic| Setting::RequestMode(group, topic)));
         let settings = self
             .topics
@@ -146,6 +150,7 @@ impl History {
                     .is_master()
                     .then_some(Setting::PasswordOfUser(USER)),
             );
+
         for setting in settings {
             let value = value_of(broker, setting);
             let allowed = self.model.state.values(setting);
@@ -185,6 +190,7 @@ impl History {
         self.topics.extend(TOPICS.map(|topic| (topic, MAX_QUEUES)));
         self.create_missing();
         self.finish_expiry();
+
         // Half of the histories meet retention with open transactions and leases.
         if self.rng.bool() {
             self.drain(self.now_ms());
@@ -312,6 +318,7 @@ impl History {
             self.round(round);
             round += 1;
         }
+
         self.master_volume.set_used_percent(0);
         self.step_master(BackgroundStep::Store(StoreBackgroundTaskKind::Clean));
         self.catch_up();
@@ -319,6 +326,7 @@ impl History {
             let slave = history.slave.as_ref();
             slave.is_some_and(|slave| slave.state.store.min_phy_offset() < end)
         };
+
         while keeps_file(self) {
             assert!(
                 round < 2 * MAX_ROUNDS,
@@ -354,11 +362,13 @@ impl History {
                 break;
             }
         }
+
         let master = &self.master().state;
         let half_messages = master.store.max_offset(TRANS_HALF_TOPIC, 0);
         assert_eq!(master.half_messages.count(half_messages), 0, "open");
         assert_eq!(master.timers.undelivered(), Some(0), "timer messages");
         assert!(!self.has_leases(), "leases are left");
+
         let in_memory = master.pop_leases.all();
         let is_idle = in_memory
             .iter()
@@ -367,6 +377,7 @@ impl History {
             is_idle,
             "an idle lite topic keeps its entry among the leases"
         );
+
         self.check_state(master);
         self.catch_up();
         assert!(self.pending.is_empty(), "a request is never answered");

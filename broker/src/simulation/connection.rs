@@ -103,6 +103,7 @@ impl ConnectionEnds {
             received: Instant::now(),
             namespaced: None,
         };
+
         let connection = &self.connection;
         let local = &mut self.local;
         let mut out = BytesMut::new();

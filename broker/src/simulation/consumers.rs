@@ -51,6 +51,7 @@ fn receipt_handle(header: &PopMessageResponseHeader, record: &MessageRecordView)
         revive_qid,
         ..
     } = header;
+
     format!("{start} {pop_time} {invisible_time} {revive_qid} 0 {BROKER_NAME} {queue_id} {offset}")
         .parse()
         .unwrap()
@@ -65,11 +66,13 @@ fn batch_ack(messages: &[PoppedMessage]) -> BatchAck {
         ..
     } = &messages[0];
     let mut bits = Vec::new();
+
     for message in messages {
         let at = (message.handle.queue_offset - handle.batch.start_offset) as usize;
         bits.resize(bits.len().max(at / 8 + 1), 0u8);
         bits[at / 8] |= 1 << (at % 8);
     }
+
     BatchAck {
         consumer_group: (*group).to_owned(),
         topic: (*topic).to_owned(),
@@ -100,6 +103,7 @@ impl History {
         let committed = response.ext("offset").map(|text| text.parse().unwrap());
         let expected = self.model.state.offsets(queue).last().unwrap();
         assert_eq!(committed, *expected, "the offset of {queue:?}");
+
         let mut next = committed.unwrap_or(0);
         let header = PullMessageRequestHeader {
             consumer_group: PULL_GROUP.to_owned(),
@@ -123,6 +127,7 @@ impl History {
         };
         let remark = &response.remark;
         assert_eq!(response.code, expected_code, "{queue:?} {next}: {remark:?}");
+
         next = next.max(first);
         for record in records(&response.body).map(Result::unwrap) {
             let expected = (next, entries[next as usize].number);
@@ -132,6 +137,7 @@ impl History {
             }
             next += 1;
         }
+
         let commit = offset_request(request_code::UPDATE_CONSUMER_OFFSET, queue);
         let response = self.call(commit.with_ext("commitOffset", next.to_string()));
         assert!(response.is_success(), "a commit fails: {response:?}");
@@ -175,6 +181,7 @@ impl History {
             attempt_id: Some(self.trace.len().to_string()),
             ..PopMessageRequestHeader::default()
         };
+
         let begin = self.log_end();
         let request = RemotingCommand::request(request_code::POP_MESSAGE).with_header(&header);
         let response = self.call(request);
@@ -184,6 +191,7 @@ impl History {
             return Vec::new();
         }
         assert!(response.is_success(), "a pop fails: {response:?}");
+
         let header: PopMessageResponseHeader = response.header().unwrap();
         let mut popped: Vec<PoppedMessage> = Vec::new();
         for record in records(&response.body).map(Result::unwrap) {
@@ -199,6 +207,7 @@ impl History {
                     &popped,
                 );
             }
+
             if handle.queue.topic_kind == PopSourceTopicKind::Topic {
                 let visited = Event::Visited(group, (topic, handle.queue.id));
                 self.model.record(visited, begin..self.log_end());
@@ -212,6 +221,7 @@ impl History {
                 handle,
             });
         }
+
         popped
     }
 

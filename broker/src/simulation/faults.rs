@@ -96,6 +96,7 @@ impl History {
         let mut master = SimulatedBroker::start(environment, &self.master_volume, mode.master_role);
         let store = Arc::clone(&master.state.store);
         let mut copied = master.recovered_end..master.recovered_end;
+
         if mode.has_slave {
             let slave = self.slave.as_ref().filter(|_| asks_slave);
             let steps = ha_steps(&master, slave);
@@ -108,6 +109,7 @@ impl History {
             copied.end = store.appended_offset();
             environment.complete(steps.become_master(lost));
         }
+
         master.step(BackgroundStep::Supervisor);
         self.master = Some(master);
         copied
@@ -130,6 +132,7 @@ impl History {
         let kept = if fork.is_some() { copied.start } else { end };
         assert!(kept >= required, "acknowledged records are lost");
         assert!(kept <= former_end, "lost records are back");
+
         self.backup_end.take_if(|backup_end| *backup_end > kept);
         if let Some(fork) = fork {
             self.note(format_args!("the slave's history continues"));
@@ -139,6 +142,7 @@ impl History {
             self.slave_fork.get_or_insert_with(|| self.model.fork());
             self.forget_after(end);
         }
+
         self.check_recovered_state();
         self.create_missing();
         if end < former_end && self.environment.mode.has_slave {
@@ -148,6 +152,7 @@ impl History {
             }
             self.slave_lacks_until = Some(self.log_end());
         }
+
         let heartbeat = HeartbeatData {
             client_id: "client".to_owned(),
             producer_data_set: vec![ProducerData {
@@ -157,6 +162,7 @@ impl History {
         };
         let request = RemotingCommand::request(request_code::HEART_BEAT).json_body(&heartbeat);
         assert!(self.call(request).is_success());
+
         if asks_slave {
             self.reconnect();
         }
@@ -270,6 +276,7 @@ impl History {
         }
         self.step_slave(BackgroundStep::StateLog);
         let end = self.end_master();
+
         self.environment.time.advance(self.rng.i64(0..10_000));
         let slave = self.slave.as_mut().unwrap();
         let other = Arc::<OtherMaster>::default();
@@ -278,6 +285,7 @@ impl History {
         self.environment.complete(merged);
         let destination = DueMessageDestination::OtherMasters(other.clone());
         slave.services.master_only.start(&destination).unwrap();
+
         for step in [
             BackgroundStep::DelayLevels,
             BackgroundStep::Timers,
@@ -285,6 +293,7 @@ impl History {
         ] {
             while slave.step(step) {}
         }
+
         slave.services.master_only.stop();
         // That has woken the timers.
         slave.step(BackgroundStep::Timers);
@@ -293,6 +302,7 @@ impl History {
             self.master_volume.clear();
         }
         self.start_master(end, AllowedLoss::Nothing, true);
+
         // Until these steps have logged it, another fault would repeat the slave's deliveries.
         for step in [
             BackgroundStep::Timers,
@@ -301,6 +311,7 @@ impl History {
         ] {
             self.step_master(step);
         }
+
         for (topic, number, is_half) in other.0.lock().drain(..) {
             let state = &self.model.state;
             if is_half {
@@ -312,6 +323,7 @@ impl History {
             }
             self.record(end, Event::Escaped(topic, number));
         }
+
         self.sync_copied_log();
         self.catch_up();
     }
@@ -331,12 +343,14 @@ impl History {
             .metadata
             .offsets
             .commit(PULL_GROUP, topic, queue_id, end);
+
         if self.rng.bool() {
             self.reset_queue(PULL_GROUP, queue);
         } else {
             self.delete_topic(topic);
             self.create_missing();
         }
+
         self.send_plain();
         self.pull_from(queue, 1, false);
         self.step_master(BackgroundStep::StateLog);
@@ -346,6 +360,7 @@ impl History {
             self.kill_slave();
             self.start_slave();
         }
+
         if self.rng.bool() {
             let end = self.end_master();
             self.start_master(end, AllowedLoss::Nothing, true);
@@ -392,6 +407,7 @@ impl History {
             .environment
             .complete(ha_steps(slave, Some(master)).align());
         let after = slave.state.store.written_offset();
+
         if let Err(reason) = &aligned {
             assert_eq!(
                 slave.state.ha_client.status().is_master_log_unrelated,
@@ -399,6 +415,7 @@ impl History {
                 "{reason}"
             );
         }
+
         // What the slave has cut off may be the copies for which it has deleted a file.
         let min = slave.state.store.min_phy_offset();
         let lacks_files = after < before && min > self.store().min_phy_offset();
@@ -409,6 +426,7 @@ impl History {
             self.slave_lacks_until = Some(self.log_end());
             return self.reconnect();
         }
+
         link.connect(&master.state, &slave.state);
         self.slave_fork = None;
         self.note(format_args!(

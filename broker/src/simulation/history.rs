@@ -148,6 +148,7 @@ impl History {
             transaction_check_max: if seed % 4 == 2 { 1 } else { 1_000 },
         };
         let mut runtime = tokio::runtime::Builder::new_current_thread();
+
         // Config files are synced, which a file system in memory does at no cost.
         let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
         let directory = directory.unwrap();
@@ -196,6 +197,7 @@ impl History {
             mix.extend(LITE_OPERATIONS);
         }
         let total: u32 = mix.iter().map(|(_, weight, _)| weight).sum();
+
         for _ in 0..OPERATIONS_PER_HISTORY {
             let mut ticket = self.rng.u32(..total);
             let is_drawn = |(_, weight, _): &&Operation| {
@@ -208,6 +210,7 @@ impl History {
             self.announce(name);
             operation(self);
         }
+
         self.announce("repeat all decisions");
         self.repeat_decisions();
         self.finish();
@@ -300,9 +303,11 @@ impl History {
         }
         self.environment.finish_tasks();
         let is_appended = self.log_end() > begin;
+
         for event in events.into_iter().filter(|_| is_appended) {
             self.record(begin, event);
         }
+
         // Some requests succeed on a synchronous master whose slave is away.
         let Environment { mode, link, .. } = &self.environment;
         let is_promised =
@@ -383,6 +388,7 @@ impl History {
             Leases,
             Leases,
         ]);
+
         self.note(format_args!("{step:?}"));
         self.step_master(step);
         if self.slave.is_some() && self.rng.bool() {

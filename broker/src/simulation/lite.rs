@@ -91,6 +91,7 @@ impl History {
                 offset_option,
             }],
         };
+
         let request = RemotingCommand::request(request_code::LITE_SUBSCRIPTION_CTL);
         let begin = self.log_end();
         if !self.submit(request.json_body(&body), events.clone(), ignore_response()) {
@@ -224,6 +225,7 @@ impl History {
             attempt_id: Some(self.trace.len().to_string()),
             ..PopLiteMessageRequestHeader::default()
         };
+
         let begin = self.log_end();
         let request = RemotingCommand::request(request_code::POP_LITE_MESSAGE);
         let response = self.call(request.with_header(&header));
@@ -233,12 +235,14 @@ impl History {
             return Vec::new();
         }
         assert!(response.is_success(), "a pop fails: {response:?}");
+
         let PopMessageResponseHeader {
             pop_time,
             invisible_time,
             ..
         } = response.header().unwrap();
         let mut popped: Vec<PoppedMessage> = Vec::new();
+
         for record in records(&response.body).map(Result::unwrap) {
             let number = number_of(&record);
             let now = self.environment.time.latest_ms();
@@ -252,6 +256,7 @@ impl History {
                 "{client} of {group} gets {queue} without a subscription"
             );
             assert_eq!(state.queue((queue, 0))[offset as usize].number, number);
+
             state.check_redelivery(group, number, now);
             self.check_order(group, (queue, 0), offset, &popped);
             let visited = Event::Visited(group, (queue, 0));
@@ -260,6 +265,7 @@ impl History {
                 begin,
                 Event::Popped(group, number, pop_time + invisible_time),
             );
+
             // Upstream's proxy does not know where the batch starts.
             let handle =
                 format!("0 {pop_time} {invisible_time} 999 0 {BROKER_NAME} 0 {offset} ${name}");
@@ -270,6 +276,7 @@ impl History {
                 handle: handle.parse().unwrap(),
             });
         }
+
         popped
     }
 
@@ -281,6 +288,7 @@ impl History {
         };
         self.load_leases();
         let mut message = self.popped.swap_remove(at);
+
         let header = ChangeInvisibleTimeRequestHeader {
             consumer_group: message.group.to_owned(),
             topic: LITE_PARENT.to_owned(),
@@ -294,6 +302,7 @@ impl History {
         let until = self.now_ms() + header.invisible_time;
         let leased = Event::Popped(message.group, message.number, until);
         let begin = self.log_end();
+
         let keep_handle: ResponseHandler = Box::new(move |history, response| {
             let new: ChangeInvisibleTimeResponseHeader = response.header().unwrap();
             message.handle.batch.pop_time = new.pop_time;
@@ -303,6 +312,7 @@ impl History {
                 history.popped.push(message);
             }
         });
+
         let request = RemotingCommand::request(request_code::CHANGE_MESSAGE_INVISIBLETIME);
         self.submit(request.with_header(&header), [leased], keep_handle);
     }

@@ -43,6 +43,7 @@ impl History {
                 _ => {}
             }
         }
+
         self.end_step(begin);
     }
 

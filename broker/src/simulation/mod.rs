@@ -75,6 +75,7 @@ fn every_history_keeps_the_promises_of_its_mode() {
             scope.spawn(work);
         }
     });
+
     let failures = failures.into_inner();
     let Some((seed, (trace, _))) = failures.first_key_value() else {
         return;
@@ -84,6 +85,7 @@ fn every_history_keeps_the_promises_of_its_mode() {
         println!("seed {seed}: {}", reason.replace('\n', " "));
     }
     let next = seed + 1;
+
     panic!("replay with SIMULATION_SEEDS={seed}..{next} cargo test -p broker --lib every_history");
 }
 

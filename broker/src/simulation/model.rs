@@ -264,6 +264,7 @@ impl ReferenceState {
             let is_open = delivery.is_some_and(|d| !d.is_decided && !d.is_abandoned);
             return assert!(is_open, "{number} is given up, but it is not open");
         }
+
         let Some(delivery) = self.deliveries.get(&(topic, number)) else {
             panic!("{number} enters {topic}, but it was deleted or lost");
         };
@@ -389,6 +390,7 @@ impl ReferenceState {
                 });
             }
         }
+
         let Some(group) = popping_group_of(topic) else {
             return self.update(topic, entry.number, |delivery| {
                 delivery.arrived += 1;
@@ -397,6 +399,7 @@ impl ReferenceState {
         };
         let status = self.status(group, entry.number);
         status.may_repeat |= is_torn;
+
         if POP_RETRIES.contains(&topic) {
             status.retry_position = entry.record.start;
         } else {
@@ -410,6 +413,7 @@ impl ReferenceState {
             offsets.retain(|_| is_torn);
             return offsets.push(Some(offset));
         }
+
         self.resets.insert((group, queue), (offset, false));
         for (at, entry) in (0..).zip(self.queue(queue).to_vec()) {
             let status = self.status(group, entry.number);
@@ -544,6 +548,7 @@ impl Model {
             logged.is_torn = true;
             is_kept
         });
+
         self.state = ReferenceState::default();
         for logged in &self.events {
             self.state.apply(&logged.event, logged.is_torn);

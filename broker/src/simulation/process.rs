@@ -191,6 +191,7 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
         delete_commit_log_files_interval: Duration::ZERO,
         ..store_config(&settings, &settings.raw_config)
     };
+
     let clock = Arc::new(SimulatedClock {
         time: Arc::clone(&environment.time),
         store: OnceLock::new(),
@@ -198,6 +199,7 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
     });
     let store = MessageStore::open_with_disk(config, clock.clone(), volume.disk.clone()).unwrap();
     clock.store.set(Arc::downgrade(&store)).unwrap();
+
     // The store's threads run while the rest of the broker starts.
     let min = store.min_phy_offset();
     store.delete_expired_now();
@@ -207,6 +209,7 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
         min,
         "retention has not asked the broker"
     );
+
     // Making a certificate takes longer than the rest of a start.
     static TLS: OnceLock<Arc<TlsContext>> = OnceLock::new();
     let access = (
@@ -224,6 +227,7 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
     let on_damage = broker::OnDamagedStateLog::UseFiles;
     let built = broker::build(settings, access, clock, store, addresses, on_damage);
     let (state, registration) = built.unwrap();
+
     // The name servers know every change at once.
     registration
         .state
@@ -246,6 +250,7 @@ impl SimulatedBroker {
             authorizer: None,
             is_vip_channel: false,
         });
+
         Self {
             recovered_end,
             connection,
@@ -275,6 +280,7 @@ impl SimulatedBroker {
             BackgroundStep::Transactions => next = services.master_only.transaction_check.step(),
             BackgroundStep::Leases => next = services.master_only.pop_revive.step(),
         }
+
         assert!(
             !matches!(next, Some(ServiceNextStepSchedule::Retry(_))),
             "{step:?} has failed"

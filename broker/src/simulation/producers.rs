@@ -220,6 +220,7 @@ impl History {
         self.producers
             .transactions
             .insert(number, (topic, decision));
+
         let keep_place: ResponseHandler = Box::new(move |history, response| {
             let id = MessageId::parse(response.ext("msgId").unwrap()).unwrap();
             history.producers.prepared.push(PreparedMessage {
@@ -228,6 +229,7 @@ impl History {
                 position: id.phy_offset,
             });
         });
+
         let draft = draft.with("PGROUP", PRODUCER_GROUP);
         let request = draft.request(queue, sys_flag::TRANSACTION_PREPARED, self.now_ms());
         let prepared = Event::Prepared(topic, number, decision);

@@ -19,8 +19,10 @@ fn check_nothing_is_lost(send: fn(&mut History), read: fn(&mut History)) {
         let mut history = History::new(SEED);
         history.install();
         (0..MESSAGES).for_each(|_| send(&mut history));
+
         // The restart empties the ring.
         history.stop_master();
+
         // Loading a queue may read the log, too.
         if are_queues_loaded {
             let store = history.store();
@@ -33,6 +35,7 @@ fn check_nothing_is_lost(send: fn(&mut History), read: fn(&mut History)) {
         history.master_volume.set_reads_fail(true);
         read(&mut history);
         history.master_volume.set_reads_fail(false);
+
         assert!(is_loaded || history.master_volume.failed_reads() > 0);
         history.drain(i64::MAX);
     }

@@ -1020,6 +1020,7 @@ mod tests {
                 .collect::<Vec<_>>(),
             [50, 50, 23]
         );
+
         index.write().unwrap();
         assert_eq!(
             find(
@@ -1030,6 +1031,7 @@ mod tests {
             ),
             [11900, 5900]
         );
+
         index.expire(5_000).unwrap();
         assert_eq!(find(&index, "k7", 0, i64::MAX), [6700]);
     }
@@ -1064,6 +1066,7 @@ mod tests {
                 RealDisk.sync_data(file)
             }
         }
+
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(FillingDisk(AtomicBool::new(false)));
         let index = IndexService {
@@ -1074,6 +1077,7 @@ mod tests {
             },
             ..open(dir.path(), LastShutdownForIndexRecovery::Clean)
         };
+
         let count = ENTRY_BUFFER / ENTRY + 10;
         put(&index, "k", 0, 0);
         index.catch_up().unwrap();
@@ -1094,6 +1098,7 @@ mod tests {
         }
         index.write().unwrap();
         let old = index.headers()[0];
+
         for i in 20..40u64 {
             put(&index, &format!("k{i}"), i, 0);
         }
@@ -1107,6 +1112,7 @@ mod tests {
         )
         .unwrap();
         drop(files);
+
         let index = open(dir.path(), LastShutdownForIndexRecovery::Killed);
         for i in 0..20u64 {
             assert_eq!(find(&index, &format!("k{i}"), 0, i64::MAX), [i]);

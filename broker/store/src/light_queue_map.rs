@@ -238,12 +238,14 @@ mod tests {
                 assert_eq!(map.remove(&name), model.remove(&name));
             }
         }
+
         let bytes = map
             .queues_by_parent_topic
             .values()
             .map(|table| table.name_arena.len());
         assert!(bytes.max() < Some(2 * MIN_GARBAGE_BYTES));
         assert!(map.remove_topic("a") && !map.remove_topic("a") && !map.remove_topic(""));
+
         model.retain(|name, _| !name.starts_with("%LMQ%$a$"));
         let mut visited = Vec::new();
         for parent in map.parents() {
@@ -254,6 +256,7 @@ mod tests {
                 });
             }
         }
+
         visited.sort();
         assert_eq!(map.len(), model.len());
         assert_eq!(visited, Vec::from_iter(model));

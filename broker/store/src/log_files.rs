@@ -522,6 +522,7 @@ mod tests {
             (7, RaftFrameHeader::RECORDS, 20),
         ];
         let mut log = Vec::new();
+
         for (index, (term, kind, len)) in (1..).zip(entries) {
             let body = vec![filler; len];
             let frame = RaftFrameHeader {
@@ -534,6 +535,7 @@ mod tests {
             };
             log.extend(change(frame).header().into_iter().chain(body));
         }
+
         log
     }
 
@@ -606,12 +608,14 @@ mod tests {
         config.disk_space_warning_level_ratio = 100;
         let clock = Arc::new(SteppingClock(AtomicI64::new(0)));
         let store = MessageStore::open(config.clone(), clock.clone()).unwrap();
+
         if of_group {
             store.open_gate(7).unwrap();
         }
         let files = ReadOnlyCommitLog::open(&config.root, None).unwrap();
         let host = "10.0.0.1:10911".parse().unwrap();
         let mut ends = vec![0];
+
         for time in 1..=60 {
             clock.0.store(time * 1_000, Ordering::Relaxed);
             let queue = store.queue("T", 0).unwrap();
@@ -633,9 +637,11 @@ mod tests {
             store.append(&[message]).unwrap();
             store.drive_blocking();
             store.advance_confirm(store.written_offset());
+
             assert!(store.wait_flushed(store.written_offset(), Duration::from_secs(60)));
             ends.push(store.written_offset());
         }
+
         store.shutdown();
         let extent = files.extent().unwrap();
         assert_eq!((extent.segment_size, &extent.range), (4096, &(0..ends[60])));
@@ -660,6 +666,7 @@ mod tests {
                 fs::write(&path, bytes).unwrap();
             }
         }
+
         let copy = dir.path().join("copy").join(directory);
         for until in [45, 44, 20, 0] {
             fs::create_dir_all(&copy).unwrap();
@@ -674,6 +681,7 @@ mod tests {
                 truncate_log(&copy, 4096, ends[60], until_ms)
             };
             let end = end.unwrap();
+
             // The next message may begin behind padding.
             assert!(end >= ends[until as usize] && end < ends[until as usize] + 300);
             let mut config = config.clone();
@@ -684,6 +692,7 @@ mod tests {
             }
             let restored = MessageStore::open(config, clock.clone()).unwrap();
             assert_eq!(restored.max_offset("T", 0), until);
+
             let last = restored.last_entry();
             let expected = if of_group { until as u64 } else { 0 };
             assert_eq!((last.index, last.term), (expected, expected.min(1)));
@@ -691,6 +700,7 @@ mod tests {
             drop(restored);
             fs::remove_dir_all(dir.path().join("copy")).unwrap();
         }
+
         assert_eq!(files.read(4096, 1 << 20..(1 << 20) + 1).unwrap(), None);
         store.shutdown();
     }

@@ -98,6 +98,7 @@ impl TestProducer {
                 lite_queue: Some(LITE_QUEUE),
                 ..Default::default()
             };
+
             match append(store, "t", 0, &[message]) {
                 Ok(appended) => {
                     store.drive_blocking();
@@ -148,11 +149,13 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
             waiting: Vec::new(),
         };
         let mut room = 3 << 20;
+
         for round in 0..4 {
             let ballast = disk.leave(room);
             let reason = sender.until_refused(&store);
             assert!(matches!(reason, NotWritableReason::DiskFull(_)), "{reason}");
             assert_eq!(store.poisoned(), None);
+
             // The store retries by itself, so waiting messages may be written at any moment.
             let seen = bodies(&store, "t", 0, 0);
             let known = sender.acknowledged.len();
@@ -160,6 +163,7 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
                 seen.len() <= known + sender.waiting.len() && seen[..known] == sender.acknowledged,
                 "readers read on"
             );
+
             check_lite_queue(&store, known);
             if round >= 2 {
                 // Kill the store while the disk is full. Waiting messages may be lost, but only
@@ -189,15 +193,18 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
                 });
                 sender.settle(&store);
             }
+
             assert!(bodies(&store, "t", 0, 0) == sender.acknowledged);
             check_lite_queue(&store, sender.acknowledged.len());
             room = 1 << 20;
         }
+
         assert!(
             sender.acknowledged.len() > 600,
             "{} messages",
             sender.acknowledged.len()
         );
+
         store.shutdown();
         drop(store);
         let store = open(config);
@@ -207,6 +214,7 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
             "stopped in order"
         );
         assert!(bodies(&store, "t", 0, 0) == sender.acknowledged);
+
         check_lite_queue(&store, sender.acknowledged.len());
         let last = sender.acknowledged.len() - 1;
         let found = store
@@ -231,6 +239,7 @@ fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is
         acknowledged: Vec::new(),
         waiting: Vec::new(),
     };
+
     // The reason is either the configured limit, which is checked regularly, or a failed write.
     let reason = sender.until_refused(&store);
     assert!(matches!(reason, NotWritableReason::DiskFull(_)), "{reason}");
@@ -241,6 +250,7 @@ fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is
         0,
         "nothing is deleted, because no file is expired"
     );
+
     config.clean_file_forcibly_enable = true;
     store.reconfigure(&config);
     wait(|| store.writable().is_ok() && store.written_offset() == store.appended_offset());
@@ -251,11 +261,13 @@ fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is
     });
     sender.settle(&store);
     let mut min = 0;
+
     // Another round may be deleting files.
     wait(|| {
         min = store.min_offset("t", 0);
         bodies(&store, "t", 0, min) == sender.acknowledged[min as usize..]
     });
+
     // From now on the store stays below the limit.
     for n in 0..2_000u32 {
         let body = n.to_be_bytes().repeat(BODY / 4);
@@ -276,8 +288,10 @@ fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is
                 Err(error) => panic!("{error}"),
             }
         });
+
         store.drive_blocking();
     }
+
     assert_eq!(store.poisoned(), None);
     assert!(store.min_offset("t", 0) > min);
 }
@@ -293,6 +307,7 @@ fn a_file_of_two_slots_is_saved_on_a_full_disk() {
     file.save(&[0; 300]).unwrap();
     disk.leave(0);
     assert!(fs::write(disk.path().join("more"), [1; 4096]).is_err());
+
     for round in 1..20 {
         file.save(&[round; 3000]).unwrap();
         let read = store::DoubleBufferedFile::read(&path).unwrap();
@@ -302,6 +317,7 @@ fn a_file_of_two_slots_is_saved_on_a_full_disk() {
             file = store::DoubleBufferedFile::new(path.clone());
         }
     }
+
     assert!(
         file.save(&[1; 5000]).is_err(),
         "the content does not fit into a slot"
@@ -370,6 +386,7 @@ fn what_ext4_failed_to_write_is_on_disk_once_it_counts_as_flushed_after_a_restar
         return;
     };
     let root = thin.at.path().join("store");
+
     for flush in [FlushDiskType::AsyncFlush, FlushDiskType::SyncFlush] {
         let _ = fs::remove_dir_all(&root);
         let mut config = config(&root);
@@ -379,6 +396,7 @@ fn what_ext4_failed_to_write_is_on_disk_once_it_counts_as_flushed_after_a_restar
         let first = put_one(0);
         wait(|| store.wait_flushed(first.end_phy_offset, std::time::Duration::from_secs(20)));
         let ballast = disk.leave(0);
+
         // The first messages fit into blocks that were allocated before.
         let mut count = 1;
         while store.poisoned().is_none() && count < 1_000 {
@@ -386,6 +404,7 @@ fn what_ext4_failed_to_write_is_on_disk_once_it_counts_as_flushed_after_a_restar
             count += 1;
             store.wait_flushed(appended.end_phy_offset, std::time::Duration::from_secs(20));
         }
+
         assert!(store.poisoned().is_some(), "nothing failed");
         crash(store);
         fs::remove_file(ballast).unwrap();
@@ -395,6 +414,7 @@ fn what_ext4_failed_to_write_is_on_disk_once_it_counts_as_flushed_after_a_restar
             kept.len() + 1 >= count,
             "all messages were still in the page cache"
         );
+
         wait(|| store.flushed_offset() == store.written_offset());
         crash(store);
         // Mount the file system again, so that everything is read from the disk.

@@ -118,6 +118,7 @@ async fn send_on(addresses: Vec<String>, sender: u64, seen: Arc<LoadState>) {
         let body = format!("{sender}-{n} {}", "x".repeat(200));
         let to = seen.to.load(Ordering::Relaxed);
         let response = client.invoke(&addresses[to], message(&body), CALL_LIMIT);
+
         if let Some(place) = response.await.ok().as_ref().and_then(place) {
             let before = seen.acknowledged.lock().unwrap().insert(body, place);
             assert_eq!(before, None);
@@ -158,6 +159,7 @@ pub(crate) async fn read_all(address: &str) -> FoundMessages {
             }
         }
     }
+
     found
 }
 

@@ -32,6 +32,7 @@ impl BrokerProcess {
         let stderr = BufReader::new(child.stderr.take().unwrap()).lines();
         let log = Arc::new(Mutex::new(VecDeque::new()));
         let kept = Arc::clone(&log);
+
         let reader = std::thread::spawn(move || {
             for line in stderr.map_while(Result::ok) {
                 let mut kept = kept.lock().unwrap();
@@ -41,12 +42,14 @@ impl BrokerProcess {
                 }
             }
         });
+
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let process = Self(child, log);
         let up = lines
             .by_ref()
             .map(Result::unwrap)
             .any(|l| l.contains("boot success"));
+
         if !up {
             let log = Arc::clone(&process.1);
             drop(process);
@@ -54,6 +57,7 @@ impl BrokerProcess {
             let last = log.lock().unwrap().pop_back().unwrap_or_default();
             panic!("the broker of {} ended: {last}", conf.display());
         }
+
         // Reads the rest of the output, so that the pipe does not fill up.
         std::thread::spawn(move || lines.for_each(drop));
         process

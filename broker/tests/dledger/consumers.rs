@@ -41,6 +41,7 @@ async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_ea
     hard.ext_fields.insert("queueId".to_owned(), "0".to_owned());
     let response = client.invoke(&address, hard, TIMEOUT).await.unwrap();
     assert_eq!(place(&response), Some((0, 0)), "{:?}", response.remark);
+
     // The group's first heartbeat creates the group and its retry topic.
     let heartbeat = format!(
         r#"{{"clientID":"c","consumerDataSet":[{{"groupName":"{GROUP}"}}],"producerDataSet":[]}}"#
@@ -48,6 +49,7 @@ async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_ea
     let heartbeat = RemotingCommand::request(request_code::HEART_BEAT).with_body(heartbeat);
     cluster.admin.call(&address, heartbeat).await.unwrap();
     let mut record = arrived(&cluster.admin, &address, TOPIC, 0).await;
+
     for tried in 1..=3 {
         let back = RemotingCommand::request(request_code::CONSUMER_SEND_MSG_BACK)
             .with_ext("offset", record.physical_offset.to_string())
@@ -61,6 +63,7 @@ async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_ea
         let next = cluster.taking().await;
         let address = &cluster.nodes[next].address;
         record = arrived(&cluster.admin, address, RETRIES, tried - 1).await;
+
         assert_eq!(
             (i64::from(record.reconsume_times), record.body.as_slice()),
             (tried, &b"hard"[..])
@@ -69,6 +72,7 @@ async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_ea
             record.properties.get("RETRY_TOPIC").map(String::as_str),
             Some(TOPIC)
         );
+
         cluster.nodes[leader].start();
         cluster.all_sure().await;
         leader = cluster.taking().await;
@@ -77,6 +81,7 @@ async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_ea
             .max_offset(&cluster.nodes[leader].address, RETRIES, 0);
         assert_eq!(end.await.unwrap(), tried, "not once");
     }
+
     cluster.end().await;
 }
 
@@ -92,6 +97,7 @@ async fn who_reads_from_a_follower_reads_on_when_the_leader_dies() {
     let admin = harness::admin_client("");
     let mut found = FoundMessages::new();
     let mut next: BTreeMap<i32, i64> = (0..QUEUES).map(|queue| (queue, 0)).collect();
+
     // Reads all messages that are currently there, one after the other.
     let mut read_on = async || {
         for (queue, offset) in &mut next {
@@ -110,6 +116,7 @@ async fn who_reads_from_a_follower_reads_on_when_the_leader_dies() {
     eventually("the follower is read from", async || read_on().await >= 50).await;
     cluster.nodes[leader].kill();
     load.acknowledged(100).await;
+
     let before = read_on().await;
     load.acknowledged(100).await;
     eventually("it is read on from", async || read_on().await > before).await;

@@ -35,6 +35,7 @@ impl JavaGroup {
         let mut archive = Vec::new();
         lzma_rs::xz_decompress(&mut &compressed[..], &mut archive).unwrap();
         let mut archive = tar::Archive::new(&archive[..]);
+
         // Retention would delete old files.
         archive.set_preserve_mtime(false);
         archive.unpack(to).unwrap();
@@ -74,6 +75,7 @@ async fn read_queue(
         .min_offset(address, topic, queue)
         .await
         .unwrap();
+
     loop {
         let pulled = cluster.admin.pull(address, topic, queue, offset, 32).await;
         let (messages, header) = pulled.unwrap();
@@ -123,10 +125,12 @@ async fn check(cluster: &DLedgerCluster, at: usize, java: &JavaGroup, log_start:
             queue.insert(words[2].parse::<i64>().unwrap(), (words[4].to_owned(), id));
         }
     }
+
     for ((topic, queue), expected) in expected {
         // Apache 4.9.7 deleted its index when it was started after a kill.
         let last = expected.last_key_value().filter(|_| topic == "Orders");
         let last = last.map(|(_, (key, _))| key);
+
         // Queues and index are filled shortly after the commit.
         eventually("every message at its place", async || {
             let mut found = read_queue(cluster, address, topic, queue).await;
@@ -149,11 +153,13 @@ async fn check(cluster: &DLedgerCluster, at: usize, java: &JavaGroup, log_start:
                 .ok_or(format!("{topic} {queue}: {found:?}"))
         })
         .await;
+
         for (key, id) in expected.values() {
             let message = admin.view_message(address, id.phy_offset).await.unwrap();
             assert_eq!(&message.unwrap().properties["KEYS"], key);
         }
     }
+
     for queue in 0..4 {
         eventually("the offsets", async || {
             let offset = admin.consumer_offset(address, "billing", "Orders", queue);
@@ -242,6 +248,7 @@ async fn a_converted_member_whose_log_has_diverged_does_not_join() {
         said.is_some_and(|said| said.contains("empty its volume"))
     })
     .await;
+
     let node = &mut cluster.nodes[diverged];
     node.kill();
     fs::remove_dir_all(&node.store).unwrap();

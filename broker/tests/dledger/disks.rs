@@ -107,6 +107,7 @@ async fn a_disk_fails(leads: bool, faults: DiskFaults) {
     .await;
     cluster.leader(|s| s.self_id != "n0").await;
     load.acknowledged(100).await;
+
     assert!(sick.state.accepts_sends().is_err());
     cluster.nodes[0].here = None;
     sick.shutdown().await;
@@ -114,6 +115,7 @@ async fn a_disk_fails(leads: bool, faults: DiskFaults) {
     cluster.nodes[0].start();
     load.acknowledged(20).await;
     let acknowledged = load.stop().await;
+
     cluster.all_level().await;
     cluster.check(0..3, &acknowledged).await;
     cluster.end().await;
@@ -138,6 +140,7 @@ async fn a_disk_takes_nothing_for_a_while(leads: bool, faults: DiskFaults) {
     .await;
     cluster.leader(|s| s.self_id != "n0").await;
     load.acknowledged(100).await;
+
     if leads {
         eventually("it steps down", async || !sick.state.node.is_master()).await;
         let began = Instant::now();
@@ -152,6 +155,7 @@ async fn a_disk_takes_nothing_for_a_while(leads: bool, faults: DiskFaults) {
         .await;
         load.acknowledged(100).await;
     }
+
     let gap = load.longest_gap();
     println!("longest gap between two acknowledgements of a sender: {gap:?}");
     disk.set(DiskFaults::default());
@@ -163,6 +167,7 @@ async fn a_disk_takes_nothing_for_a_while(leads: bool, faults: DiskFaults) {
         .await;
     load.acknowledged(20).await;
     let acknowledged = load.stop().await;
+
     cluster.all_level().await;
     cluster.check(0..3, &acknowledged).await;
     sick.shutdown().await;
@@ -228,6 +233,7 @@ async fn a_leader_that_hangs_itself_is_no_master_any_more_and_the_others_go_on()
         .await;
     cluster.known_as_master(0).await;
     disk.set(write(DiskFault::Hangs));
+
     // The thread itself writes this entry, before any other thread could.
     let address = &cluster.nodes[0].address;
     let asked = cluster
@@ -240,6 +246,7 @@ async fn a_leader_that_hangs_itself_is_no_master_any_more_and_the_others_go_on()
     .await;
     let leader = cluster.leader(|s| s.self_id != "n0").await;
     cluster.known_as_master(leader).await;
+
     assert!(sick.ready().is_err());
     let load = cluster.load();
     load.acknowledged(100).await;
@@ -249,6 +256,7 @@ async fn a_leader_that_hangs_itself_is_no_master_any_more_and_the_others_go_on()
     cluster.known_as_master(leader).await;
     load.acknowledged(20).await;
     let acknowledged = load.stop().await;
+
     cluster.all_level().await;
     cluster.check(0..3, &acknowledged).await;
     sick.shutdown().await;

@@ -25,6 +25,7 @@ const OF_THIS_MACHINE: [&str; 9] = [
 async fn the_files_of_the_distribution_make_a_group_that_outlives_its_leader() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "SYNC_FLUSH", "").await;
+
     // A simulation has a working directory of its own.
     let package = std::env::var("CARGO_MANIFEST_DIR").unwrap();
     for node in &mut cluster.nodes {
@@ -44,6 +45,7 @@ async fn the_files_of_the_distribution_make_a_group_that_outlives_its_leader() {
         fs::write(&node.conf, lines.join("\n") + &log).unwrap();
         node.start();
     }
+
     let leader = cluster.all_level().await;
     let status = cluster.status(leader).await.unwrap();
     assert_eq!(status.group, "broker-m1");
@@ -61,6 +63,7 @@ async fn the_files_of_the_distribution_make_a_group_that_outlives_its_leader() {
     })
     .await;
     assert_eq!(group.cluster, "rocketmq-dledger-cluster");
+
     let load = cluster.load();
     load.acknowledged(50).await;
     cluster.nodes[leader].kill();
@@ -74,5 +77,6 @@ async fn the_files_of_the_distribution_make_a_group_that_outlives_its_leader() {
         let beside = node.store.join(format!("dledger-{}", node.name));
         assert!(!beside.exists(), "{}", node.name);
     }
+
     cluster.end().await;
 }

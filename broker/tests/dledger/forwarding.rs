@@ -70,6 +70,7 @@ async fn planned_changes_cost_no_send_and_keep_the_order_and_a_master_in_the_rou
             assert!(has_master, "{route:?}");
         }
     });
+
     // Away from the producer's member, between two others, and back.
     for next in [first + 1, first + 2, first].map(|at| at % 3) {
         producer.go_on(Duration::ZERO).await;
@@ -86,10 +87,12 @@ async fn planned_changes_cost_no_send_and_keep_the_order_and_a_master_in_the_rou
         .await;
         cluster.known_as_master(next).await;
     }
+
     producer.go_on(Duration::ZERO).await;
     cluster.nodes[first].signal(Signal::TERM);
     let name = cluster.nodes[first].name.clone();
     let last = cluster.leader(|s| s.self_id != name).await;
+
     // It stays for longer than `shutdownDrainMs`, because it is used.
     producer.go_on(Duration::from_millis(2_500)).await;
     producer.check(&cluster.nodes[last].address).await;
@@ -214,6 +217,7 @@ async fn pulls_that_wait_at_a_master_are_answered_when_it_is_replaced_or_dies() 
         assert_eq!(pulled.unwrap().ext("nextBeginOffset"), Some("1"));
         cluster.taking().await;
     }
+
     cluster.end().await;
 }
 
@@ -299,6 +303,7 @@ async fn the_master_knows_a_consumer_whose_connection_to_it_ends_at_a_follower()
             .await;
         String::from_utf8_lossy(&response.body).contains("misled")
     };
+
     for connection in [&own, &lent] {
         served(connection, heartbeat("misled", groups)).await;
     }
@@ -307,9 +312,11 @@ async fn the_master_knows_a_consumer_whose_connection_to_it_ends_at_a_follower()
     })
     .await;
     let leave = request(code::UNREGISTER_CLIENT, &[("clientID", "misled"), group]);
+
     for connection in [&own, &lent] {
         served(connection, leave.clone()).await;
     }
+
     // These requests keep the link open.
     eventually("the master to forget it", async || !is_listed().await).await;
     cluster.end().await;

@@ -22,6 +22,7 @@ async fn a_follower_without_room_goes_on_voting_and_goes_on_when_there_is_room()
     load.acknowledged(100).await;
     disk.set(write(DiskFault::Fails(ENOSPC)));
     load.acknowledged(100).await;
+
     // The last member can be elected only with the vote of the member with the full disk.
     cluster.nodes[1].kill();
     cluster.leader(|s| s.self_id == "n2").await;
@@ -29,6 +30,7 @@ async fn a_follower_without_room_goes_on_voting_and_goes_on_when_there_is_room()
     load.acknowledged(20).await;
     cluster.nodes[1].start();
     let acknowledged = load.stop().await;
+
     cluster.all_level().await;
     cluster.check(0..3, &acknowledged).await;
     cluster.end().await;

@@ -53,6 +53,7 @@ impl DLedgerCluster {
         let list: Vec<String> = (0..members)
             .map(|k| format!("n{k}-127.0.0.1:{}", peers[k]))
             .collect();
+
         let nodes = (0..members)
             .map(|k| {
                 let member = TestMember::new(dir, format!("n{k}"), main[k]);
@@ -70,6 +71,7 @@ impl DLedgerCluster {
                 member
             })
             .collect();
+
         let admin = admin_client(names.address().to_string());
         Self {
             names,

@@ -183,6 +183,7 @@ async fn send_on(
             Ok(response) => place(response).map_or(SendOutcome::Unknown, SendOutcome::Acknowledged),
             Err(_) => SendOutcome::Unknown,
         };
+
         // A member that has forwarded a message shows it a moment later.
         let stored_by = |r: &protocol::RemotingCommand| MessageId::parse(r.ext("msgId")?);
         let id = response.as_ref().ok().and_then(stored_by);
@@ -195,6 +196,7 @@ async fn send_on(
             ended,
             fate,
         });
+
         if let SendOutcome::Acknowledged(_) = fate {
             recorded.acknowledged.fetch_add(1, Ordering::Relaxed);
             continue;
@@ -205,6 +207,7 @@ async fn send_on(
                 .to
                 .compare_exchange(to, next, Ordering::Relaxed, Ordering::Relaxed);
         }
+
         tokio::time::sleep(PAUSE).await;
     }
 }
@@ -223,6 +226,7 @@ async fn read_on(member: String, at: usize, recorded: Arc<RecordedHistory>) {
             shown,
         });
     };
+
     for n in 0_i64.. {
         if recorded.stop.load(Ordering::Relaxed) {
             return;
@@ -234,12 +238,14 @@ async fn read_on(member: String, at: usize, recorded: Arc<RecordedHistory>) {
         let Ok(end) = admin.max_offset(&member, TOPIC, queue).await else {
             continue;
         };
+
         record(life, queue, began, ReadOutcome::End(end));
         let from = (end - 1 - n % LOOK_BACK).max(0);
         if from >= end {
             continue;
         }
         let began = Instant::now();
+
         if let Ok((messages, _)) = admin.pull(&member, TOPIC, queue, from, BATCH).await {
             let shown = messages
                 .into_iter()
@@ -291,6 +297,7 @@ fn check_order(sends: &[RecordedSend], of_body: &BTreeMap<&str, QueuePosition>) 
         .filter_map(|s| Some((*of_body.get(&*s.body)?, s)))
         .collect();
     placed.sort_unstable_by_key(|(place, _)| std::cmp::Reverse(*place));
+
     // Goes backwards through the queue and keeps the earliest acknowledgement among the messages
     // behind.
     let mut first: Option<(i32, &RecordedSend)> = None;
@@ -346,6 +353,7 @@ fn check_visible(sends: &[RecordedSend], reads: &[RecordedRead]) {
             of.push((send.ended, offset));
         }
     }
+
     for of in acknowledged.values_mut() {
         of.sort_unstable();
         let mut last = -1;
@@ -354,6 +362,7 @@ fn check_visible(sends: &[RecordedSend], reads: &[RecordedRead]) {
             *offset = last;
         }
     }
+
     for read in reads {
         let ReadOutcome::End(end) = read.shown else {
             continue;
@@ -461,6 +470,7 @@ mod tests {
             happens(&mut story);
             assert!(!story.fits(), "{what}");
         }
+
         // If the outcome is unknown, the message may be in the log or not, and readers need not
         // have seen it yet.
         let mut story = HistoryFixture::good();

@@ -31,6 +31,7 @@ async fn leaders_die(flush: &str) {
         cluster.nodes[leader].start();
         cluster.all_sure().await;
     }
+
     let acknowledged = load.stop().await;
     cluster.all_level().await;
     cluster.check(0..3, &acknowledged).await;
@@ -68,6 +69,7 @@ async fn a_leader_that_stops_hands_over_and_all_of_it_survives_the_death_of_ever
     for node in &mut cluster.nodes {
         node.kill();
     }
+
     let acknowledged = load.stop().await;
     for node in &mut cluster.nodes {
         node.start();
@@ -92,6 +94,7 @@ async fn a_leader_that_was_stopped_in_its_tracks_takes_no_late_writes_and_an_emp
     cluster.nodes[old].signal(Signal::STOP);
     let term = |s: &DLedgerStatus| s.term;
     let before = cluster.status((old + 1) % 3).await.map_or(0, |s| term(&s));
+
     let new = eventually("another member leads", async || {
         for at in (0..3).filter(|at| *at != old) {
             if let Some(status) = cluster.status(at).await
@@ -105,11 +108,13 @@ async fn a_leader_that_was_stopped_in_its_tracks_takes_no_late_writes_and_an_emp
     })
     .await;
     assert_ne!(new, old);
+
     load.acknowledged(100).await;
     cluster.nodes[old].signal(Signal::CONT);
     cluster
         .leader(|s| s.term > before && s.members.iter().all(|m| m.recently_active))
         .await;
+
     // A follower loses its volume.
     let leader = cluster.leader(|_| true).await;
     let lost = (leader + 1) % 3;
@@ -119,6 +124,7 @@ async fn a_leader_that_was_stopped_in_its_tracks_takes_no_late_writes_and_an_emp
     cluster.nodes[lost].start();
     load.acknowledged(50).await;
     let acknowledged = load.stop().await;
+
     cluster.all_level().await;
     cluster.check(0..3, &acknowledged).await;
     cluster.end().await;

@@ -18,6 +18,7 @@ async fn a_power_cut_under_async_flush_is_one_also_when_the_member_starts_under_
     cluster.all_sure().await;
     load.acknowledged(100).await;
     let acknowledged = load.stop().await;
+
     for node in &mut cluster.nodes {
         node.kill();
         // Simulates a restart of the machine before the store has written its own files.
@@ -28,6 +29,7 @@ async fn a_power_cut_under_async_flush_is_one_also_when_the_member_starts_under_
         let conf = fs::read_to_string(&node.conf).unwrap();
         fs::write(&node.conf, conf.replace("ASYNC_FLUSH", "SYNC_FLUSH")).unwrap();
     }
+
     // Two of the three might both lack messages of the third, so they must not elect one of
     // themselves.
     cluster.nodes[0].start();
@@ -39,6 +41,7 @@ async fn a_power_cut_under_async_flush_is_one_also_when_the_member_starts_under_
         })
         .await;
     }
+
     cluster.nodes[2].start();
     cluster.all_sure().await;
     cluster.check(0..3, &acknowledged).await;

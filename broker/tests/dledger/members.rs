@@ -19,11 +19,13 @@ async fn a_member_joins_with_an_empty_volume_and_another_leaves_under_load() {
         .unwrap();
     let (three, fourth) = peers.rsplit_once(';').unwrap();
     let address = fourth.strip_prefix("n3-").unwrap();
+
     for node in &mut cluster.nodes[..3] {
         let own = fs::read_to_string(&node.conf).unwrap();
         fs::write(&node.conf, own.replace(peers, three)).unwrap();
         node.start();
     }
+
     let load = cluster.load();
     load.acknowledged(50).await;
     cluster.nodes[3].start();
@@ -36,6 +38,7 @@ async fn a_member_joins_with_an_empty_volume_and_another_leaves_under_load() {
     .await;
     let votes = |s: &DLedgerStatus, name: &str| s.members.iter().any(|m| m.id == name && m.voter);
     let leader = cluster.leader(|s| votes(s, "n3")).await;
+
     load.acknowledged(50).await;
     let leaves = (0..3).find(|at| *at != leader).unwrap();
     let name = cluster.nodes[leaves].name.clone();
@@ -50,6 +53,7 @@ async fn a_member_joins_with_an_empty_volume_and_another_leaves_under_load() {
         .leader(|s| s.members.len() == 3 && !votes(s, &name))
         .await;
     cluster.nodes[leaves].kill();
+
     // Without the new member there would be no majority now.
     let other = (0..3).find(|at| *at != leader && *at != leaves).unwrap();
     cluster.nodes[other].kill();

@@ -108,6 +108,7 @@ async fn rows(admin: &AdminClient, address: &str) -> Option<MetadataRows> {
             .into_iter()
             .any(|kind| name.starts_with(kind))
     };
+
     Some(
         topics
             .chain(groups)
@@ -206,6 +207,7 @@ async fn leaders_die_at_once(flush: &str) {
             let done = change.ask(&cluster.admin, &address).await;
             known.note(&change, done.is_ok());
         }
+
         // Sends one more change, and kills the leader before the response.
         let last = MetadataOperation::some(&mut random);
         let client = harness::admin_client("");
@@ -214,6 +216,7 @@ async fn leaders_die_at_once(flush: &str) {
             let address = address.clone();
             async move { last.ask(&client, &address).await.is_ok() }
         });
+
         cluster.nodes[leader].kill();
         known.note(&last, asked.await.unwrap());
         let next = cluster.taking().await;
@@ -225,6 +228,7 @@ async fn leaders_die_at_once(flush: &str) {
         cluster.nodes[leader].start();
         cluster.all_sure().await;
     }
+
     let leader = cluster.taking().await;
     let tables = cluster.all_alike(leader).await;
     known.check("all", &tables);
@@ -264,6 +268,7 @@ async fn a_topic_that_a_send_made_outlives_its_leader_with_the_message() {
                 .ext_fields
                 .insert(field.to_owned(), value.to_owned());
         }
+
         let address = cluster.nodes[leader].address.clone();
         let response = client.invoke(&address, message, TIMEOUT).await.unwrap();
         assert_eq!(place(&response), Some((2, 0)), "{:?}", response.remark);
@@ -272,12 +277,14 @@ async fn a_topic_that_a_send_made_outlives_its_leader_with_the_message() {
         let address = &cluster.nodes[next].address;
         let known = cluster.admin.topic_config(address, &topic).await.unwrap();
         assert_eq!(known.map(|t| t.write_queue_nums), Some(4));
+
         let (found, _) = cluster.admin.pull(address, &topic, 2, 0, 32).await.unwrap();
         let bodies: Vec<_> = found.iter().map(|m| m.body.as_slice()).collect();
         assert_eq!(bodies, [b"hello"]);
         cluster.nodes[leader].start();
         cluster.all_sure().await;
     }
+
     cluster.end().await;
 }
 
@@ -298,6 +305,7 @@ async fn the_mapping_of_a_static_topic_outlives_its_leader() {
     })
     .await;
     cluster.nodes[leader].kill();
+
     let next = cluster.taking().await;
     let known = cluster
         .admin
@@ -305,6 +313,7 @@ async fn the_mapping_of_a_static_topic_outlives_its_leader() {
         .await;
     let mapping = known.unwrap().unwrap().mapping_detail.unwrap();
     assert_eq!(mapping.physical_id(3), Some(0));
+
     cluster.nodes[leader].start();
     cluster.end().await;
 }
@@ -323,6 +332,7 @@ async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_every
     ] {
         change.ask(&cluster.admin, &address).await.unwrap();
     }
+
     let send = to_queue("0", "topic-left", "kept");
     cluster.admin.call(&address, send).await.unwrap();
     let before = cluster.all_alike(leader).await;
@@ -340,6 +350,7 @@ async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_every
     let admin = &cluster.admin;
     let responses = futures::future::join_all(changes.iter().map(|c| c.ask(admin, &address))).await;
     let mut in_doubt = 0;
+
     for (response, change) in responses.into_iter().zip(&changes) {
         let refused = response.expect_err("nobody else heard of it");
         let code = refused.code().unwrap_or_default();
@@ -351,12 +362,14 @@ async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_every
         );
         in_doubt += usize::from(unknown);
     }
+
     assert!(in_doubt > 0, "the leader was gone before it was asked");
     // The others continue without this leader.
     cluster.nodes[leader].signal(Signal::STOP);
     for at in &others {
         cluster.nodes[*at].start();
     }
+
     eventually("the others go on", async || {
         let mut found = false;
         for at in &others {
@@ -367,10 +380,12 @@ async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_every
         found
     })
     .await;
+
     cluster.nodes[leader].signal(Signal::CONT);
     cluster.all_sure().await;
     let now = cluster.taking().await;
     assert_eq!(cluster.all_alike(now).await, before);
+
     // The former leader has kept the queues, and they take messages again.
     let send = to_queue("0", "topic-left", "next");
     cluster
@@ -418,6 +433,7 @@ async fn two_thousand_topics_made_at_once_are_there_after_the_leader_s_death() {
         .collect();
     let known = rows(&cluster.admin, &cluster.nodes[next].address).await;
     assert_eq!(known.unwrap(), wanted);
+
     cluster.nodes[leader].start();
     assert_eq!(cluster.all_alike(next).await, wanted);
     cluster.end().await;
@@ -444,6 +460,7 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
     let before: Vec<TopicConfig> = (0..20)
         .map(|n| TopicConfig::new(format!("topic-{n}"), 2, 6))
         .collect();
+
     eventually("the group creates the topics", async || {
         let leader = cluster.leader(|_| true).await;
         let address = &cluster.nodes[leader].address;
@@ -456,6 +473,7 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
         .await;
     let leader = cluster.taking().await;
     cluster.all_alike(leader).await;
+
     let away = cluster.others(leader)[0];
     cluster.nodes[away].kill();
     for change in [
@@ -467,9 +485,11 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
     ] {
         cluster.change(&change).await;
     }
+
     let leader = cluster.taking().await;
     let wanted = cluster.all_alike(leader).await;
     let end = cluster.status(leader).await.unwrap().last_offset;
+
     // Waits until the other two have deleted everything that the third one still has.
     let client = RemotingClient::default();
     let body = "x".repeat(60_000);
@@ -496,10 +516,12 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
         deleted
     })
     .await;
+
     let leader = cluster.taking().await;
     cluster.nodes[away].start();
     cluster.all_sure().await;
     assert_eq!(cluster.all_alike(leader).await, wanted);
+
     // Another member loses its volume.
     let leader = cluster.taking().await;
     let lost = (0..3).find(|at| *at != leader && *at != away).unwrap();
@@ -508,6 +530,7 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
     cluster.nodes[lost].start();
     cluster.all_sure().await;
     assert_eq!(cluster.all_alike(leader).await, wanted);
+
     // The metadata that it learned from the log must be complete, so that it can replace the
     // leader.
     cluster.nodes[leader].kill();
@@ -518,6 +541,7 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
             .unwrap(),
         wanted
     );
+
     for node in &mut cluster.nodes {
         node.kill();
         node.start();
@@ -537,6 +561,7 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
     let leader = cluster.all_level().await;
     let address = cluster.nodes[leader].address.clone();
+
     for name in [TOPIC, "Made"] {
         let topic = TopicConfig {
             topic_name: name.into(),
@@ -547,6 +572,7 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
         };
         cluster.admin.create_topic(&address, &topic).await.unwrap();
     }
+
     let group = SubscriptionGroupConfig::new(GROUP);
     let made = cluster.admin.create_subscription_group(&address, &group);
     made.await.unwrap();
@@ -556,6 +582,7 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
         let response = client.invoke(&address, send, TIMEOUT).await.unwrap();
         assert_eq!(place(&response), Some((1, offset)), "{:?}", response.remark);
     }
+
     let moved = cluster
         .admin
         .update_consumer_offset(&address, GROUP, "Made", 1, CONSUMED);
@@ -577,6 +604,7 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
         })
         .await;
     }
+
     for n in 0..DELAYED {
         let mut message = message(&format!("delayed {n}"));
         for (key, value) in [("queueId", "0"), ("properties", "DELAY\u{1}1\u{2}")] {
@@ -585,6 +613,7 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
         let response = client.invoke(&address, message, TIMEOUT).await.unwrap();
         assert!(place(&response).is_some(), "{:?}", response.remark);
     }
+
     cluster.nodes[leader].kill();
     let new = cluster.leader(|_| true).await;
     cluster.nodes[leader].start();
@@ -592,6 +621,7 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
     let address = &cluster.nodes[new].address;
     let known = admin.topic_config(address, "Made").await.unwrap();
     assert_eq!(known.map(|t| t.read_queue_nums), Some(3));
+
     let offset = admin.consumer_offset(address, GROUP, "Made", 1).await;
     assert_eq!(offset.unwrap(), Some(CONSUMED));
     let delivered = DELAYED as i64;
@@ -601,6 +631,7 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
     })
     .await;
     cluster.all_level().await;
+
     for (at, node) in cluster.nodes.iter().enumerate() {
         cluster.shows_all(at).await;
         let pulled = cluster.admin.pull(&node.address, TOPIC, 0, 0, 32);
@@ -611,6 +642,7 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
             .collect();
         assert_eq!(bodies, wanted, "on {}", node.name);
     }
+
     cluster.end().await;
 }
 
@@ -641,6 +673,7 @@ async fn a_topic_that_is_deleted_and_made_anew_begins_at_nothing_on_every_member
             let response = client.invoke(&address, send, TIMEOUT).await.unwrap();
             assert_eq!(place(&response), Some((0, offset)), "{:?}", response.remark);
         }
+
         cluster
             .admin
             .delete_topic_in_broker(&address, NAME)
@@ -650,6 +683,7 @@ async fn a_topic_that_is_deleted_and_made_anew_begins_at_nothing_on_every_member
             cluster.admin.topic_config(&address, NAME).await.unwrap(),
             None
         );
+
         if round == 1 {
             // The next leader creates the topic again.
             cluster.nodes[leader].kill();
@@ -663,6 +697,7 @@ async fn a_topic_that_is_deleted_and_made_anew_begins_at_nothing_on_every_member
             .await
             .unwrap();
         assert_eq!(place(&response), Some((0, 0)), "{:?}", response.remark);
+
         if round == 1 {
             cluster.nodes[leader].start();
         }
@@ -678,10 +713,12 @@ async fn a_topic_that_is_deleted_and_made_anew_begins_at_nothing_on_every_member
             .await;
             assert_eq!(bodies.len(), 1, "on {} in round {round}", node.name);
         }
+
         cluster
             .change(&MetadataOperation::NoTopic(NAME.into()))
             .await;
     }
+
     cluster.end().await;
 }
 
@@ -702,6 +739,7 @@ async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
     let make = MetadataOperation::Topic(NAME.into(), 1);
     make.ask(&cluster.admin, &address).await.unwrap();
     send(0).await;
+
     let delete = MetadataOperation::NoTopic(NAME.into());
     delete.ask(&cluster.admin, &address).await.unwrap();
     make.ask(&cluster.admin, &address).await.unwrap();
@@ -715,6 +753,7 @@ async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
         end.await.is_ok_and(|end| end == 1)
     })
     .await;
+
     let noted = || fs::read(store.join("offsets")).ok();
     let before = noted();
     let mut sent = 1;
@@ -725,12 +764,14 @@ async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
     })
     .await;
     cluster.nodes[follower].kill();
+
     // Deletes what the member had saved of its topics, as if it had been slower.
     fs::remove_dir_all(store.join("config")).unwrap();
     cluster.nodes[follower].start();
     cluster.all_sure().await;
     send(sent).await;
     sent += 1;
+
     eventually(
         "it shows everything from the first message on",
         async || {
@@ -743,6 +784,7 @@ async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
         },
     )
     .await;
+
     cluster.end().await;
 }
 
@@ -779,6 +821,7 @@ async fn a_topic_that_is_deleted_under_load_takes_nothing_of_what_comes_after() 
         })
         .await;
     }
+
     load.acknowledged(100).await;
     let leader = cluster.leader(|_| true).await;
     cluster.nodes[leader].kill();
@@ -787,6 +830,7 @@ async fn a_topic_that_is_deleted_under_load_takes_nothing_of_what_comes_after() 
     let mut acknowledged = load.stop().await;
     acknowledged.retain(|body, _| !gone.contains_key(body));
     assert!(acknowledged.len() > 100);
+
     cluster.all_level().await;
     cluster.check(0..3, &acknowledged).await;
     cluster.end().await;
@@ -806,6 +850,7 @@ async fn files_that_are_lost_or_put_back_from_before_do_not_change_what_is_known
     ] {
         change.ask(&cluster.admin, &address).await.unwrap();
     }
+
     let config: Vec<PathBuf> = cluster
         .nodes
         .iter()
@@ -813,6 +858,7 @@ async fn files_that_are_lost_or_put_back_from_before_do_not_change_what_is_known
         .collect();
     let files = ["topics.json", "subscriptionGroup.json"];
     let read = |at: usize| files.map(|name| fs::read_to_string(config[at].join(name)).ok());
+
     eventually("it is saved", async || {
         (0..3).all(|at| {
             let [topics, groups] = read(at);
@@ -821,6 +867,7 @@ async fn files_that_are_lost_or_put_back_from_before_do_not_change_what_is_known
         })
     })
     .await;
+
     let before: Vec<_> = (0..3).map(read).collect();
     for change in [
         MetadataOperation::NoTopic("topic-gone".into()),
@@ -829,6 +876,7 @@ async fn files_that_are_lost_or_put_back_from_before_do_not_change_what_is_known
     ] {
         change.ask(&cluster.admin, &address).await.unwrap();
     }
+
     let wanted = cluster.all_alike(leader).await;
     eventually("it is saved again", async || {
         (0..3).all(|at| {
@@ -838,6 +886,7 @@ async fn files_that_are_lost_or_put_back_from_before_do_not_change_what_is_known
         })
     })
     .await;
+
     for node in &mut cluster.nodes {
         node.kill();
     }
@@ -869,6 +918,7 @@ async fn what_the_files_said_before_the_first_start_is_known_to_the_whole_group(
         "topic-old":{"order":false,"perm":6,"readQueueNums":5,"topicFilterType":"SINGLE_TAG","topicName":"topic-old","topicSysFlag":0,"writeQueueNums":5}}}"#;
     let groups = r#"{"dataVersion":{"counter":2,"timestamp":1},"subscriptionGroupTable":{
         "group-old":{"groupName":"group-old","retryMaxTimes":7,"retryQueueNums":1}}}"#;
+
     for node in &mut cluster.nodes {
         let config = node.store.join("config");
         fs::create_dir_all(&config).unwrap();
@@ -876,18 +926,21 @@ async fn what_the_files_said_before_the_first_start_is_known_to_the_whole_group(
         fs::write(config.join("subscriptionGroup.json"), groups).unwrap();
         node.start();
     }
+
     cluster.all_sure().await;
     let wanted: MetadataRows = [("group-old", 7), ("topic-old", 5)]
         .map(|(name, number)| (name.to_owned(), number))
         .into();
     let leader = cluster.taking().await;
     assert_eq!(cluster.all_alike(leader).await, wanted);
+
     // The rows are in the log now, so a member with an empty volume gets them from there.
     let lost = cluster.others(leader)[0];
     cluster.nodes[lost].kill();
     fs::remove_dir_all(&cluster.nodes[lost].store).unwrap();
     cluster.nodes[lost].start();
     assert_eq!(cluster.all_alike(leader).await, wanted);
+
     let gone = MetadataOperation::NoTopic("topic-old".into());
     gone.ask(&cluster.admin, &cluster.nodes[leader].address)
         .await
@@ -907,6 +960,7 @@ async fn followers_apply_a_change_of_users_at_once_and_no_log_has_the_password()
     let dir = tempfile::tempdir().unwrap();
     let cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", CREDENTIALS).await;
     cluster.all_sure().await;
+
     // The followers learn that they have caught up.
     tokio::time::sleep(Duration::from_secs(3)).await;
     for round in 0..3 {
@@ -923,11 +977,13 @@ async fn followers_apply_a_change_of_users_at_once_and_no_log_has_the_password()
             }
         }
     }
+
     for node in &cluster.nodes {
         let log = fs::read(node.store.join(format!("dledger-{}/{:020}", node.name, 0))).unwrap();
         let log = String::from_utf8_lossy(&log);
         assert!(log.contains(r#"{"users":"#) && !log.contains(PASSWORD));
     }
+
     cluster.end().await;
 }
 

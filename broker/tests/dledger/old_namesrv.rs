@@ -64,6 +64,7 @@ impl RemotingService for OldNameServer {
             }
             _ => {}
         }
+
         let response = RemotingCommand::response(response_code::SUCCESS).reply_to(&request);
         if command.code != request_code::REGISTER_BROKER || id == 0 {
             return response.encode(out);
@@ -91,6 +92,7 @@ async fn a_name_server_of_4_x_keeps_the_new_master_when_the_old_one_stops() {
     );
     let serving = runtime::task::spawn(serving);
     let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "ASYNC_FLUSH", "").await;
+
     for node in &mut cluster.nodes {
         let text = fs::read_to_string(&node.conf).unwrap();
         let lines = text.lines().map(|line| {
@@ -103,6 +105,7 @@ async fn a_name_server_of_4_x_keeps_the_new_master_when_the_old_one_stops() {
         fs::write(&node.conf, lines.collect::<String>()).unwrap();
         node.start();
     }
+
     for _ in 0..3 {
         let leader = cluster
             .leader(|s| s.members.iter().all(|m| m.recently_active && m.sure))
@@ -115,11 +118,13 @@ async fn a_name_server_of_4_x_keeps_the_new_master_when_the_old_one_stops() {
         .await;
         cluster.nodes[leader].signal(Signal::TERM);
         cluster.nodes[leader].wait();
+
         {
             let known = names.0.lock().unwrap();
             assert_eq!(known.robbed, Vec::<String>::new());
             assert!(!known.addresses.values().any(|a| *a == registered));
         }
+
         let new = cluster.leader(|_| true).await;
         let registered = cluster.nodes[new].address.clone();
         eventually("the new leader is registered as the master", async || {
@@ -128,6 +133,7 @@ async fn a_name_server_of_4_x_keeps_the_new_master_when_the_old_one_stops() {
         .await;
         cluster.nodes[leader].start();
     }
+
     cluster.end().await;
     stop.cancel();
     serving.await.unwrap().unwrap();

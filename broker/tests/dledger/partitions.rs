@@ -171,6 +171,7 @@ impl PartitionFixture {
         self.history.acknowledged(50).await;
         let took = healed.elapsed();
         assert!(took < RECOVERY_LIMIT, "writable after {took:?}");
+
         let cluster = self.cluster;
         self.history
             .check(async || {
@@ -185,6 +186,7 @@ impl PartitionFixture {
                 all.unwrap()
             })
             .await;
+
         let mut end = u64::MAX;
         for at in 0..MEMBERS {
             let status = cluster.status(at).await.unwrap();
@@ -276,6 +278,7 @@ async fn a_follower_that_is_cut_off_in_whole_or_in_part_disturbs_nobody() {
         group.network.heal();
         group.whole().await;
     }
+
     assert_eq!(group.term().await, before);
     group.end().await;
 }
@@ -285,6 +288,7 @@ async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_
     /// With this rate all messages need half a minute.
     const BYTES_PER_SECOND: u64 = 2 * 1024;
     const MESSAGES: u64 = 500;
+
     /// Least size of one message in bytes.
     const MESSAGE: u64 = 200;
     let group = PartitionFixture::start("ASYNC_FLUSH").await;
@@ -292,6 +296,7 @@ async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_
     let slow = (leader + 1) % MEMBERS;
     let proxy = &group.network.0[&(leader, slow)];
     let passed = proxy.forwarded_bytes(Direction::ToServer);
+
     group.network.set(
         leader,
         slow,
@@ -301,12 +306,14 @@ async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_
             ..NetworkFaults::default()
         },
     );
+
     group.history.acknowledged(MESSAGES).await;
     let passed = proxy.forwarded_bytes(Direction::ToServer) - passed;
     assert!(
         passed < MESSAGES * MESSAGE,
         "{passed} bytes went over the slow link"
     );
+
     group.network.heal();
     group.whole().await;
     for (n, (from, to)) in group.network.0.keys().enumerate() {
@@ -317,6 +324,7 @@ async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_
         };
         group.network.set(*from, *to, faults);
     }
+
     let connections = proxy.connections();
     group.history.acknowledged(MESSAGES).await;
     eventually("connections are torn", async || {
@@ -383,6 +391,7 @@ async fn whatever_happens_to_network_and_members_nothing_acknowledged_is_lost_an
             }
             _ => network.heal(),
         }
+
         println!("{fault}: n{one}, n{other}");
         tokio::time::sleep(Duration::from_millis(50 + rng.u64(..1000))).await;
         if rng.u64(..2) == 0 {
@@ -392,6 +401,7 @@ async fn whatever_happens_to_network_and_members_nothing_acknowledged_is_lost_an
             group.network.heal();
         }
     }
+
     group.go_on(&mut dead, &mut stopped);
     group.end().await;
 }

@@ -110,6 +110,7 @@ async fn a_leader_that_is_elected_while_all_disks_are_full_serves_pops() {
     }
     cluster.all_sure().await;
     let client = RemotingClient::default();
+
     let succeeds = async |request: RemotingCommand| {
         for node in &cluster.nodes {
             let response = client.invoke(&node.address, request.clone(), TIMEOUT).await;
@@ -132,6 +133,7 @@ async fn a_leader_that_is_elected_while_all_disks_are_full_serves_pops() {
         leader.shutdown().await;
     }
     eventually("a pop", async || succeeds(pop("1000")).await).await;
+
     assert!(!succeeds(message("refused")).await);
     cluster.end().await;
 }

@@ -34,6 +34,7 @@ async fn members_sync_as_each_is_told_and_one_whose_files_have_another_size_is_l
     cluster.all_sure().await;
     let load = cluster.load();
     load.acknowledged(50).await;
+
     // The member returns with an empty volume and another size of log files.
     cluster.nodes[2].kill();
     fs::remove_dir_all(&cluster.nodes[2].store).unwrap();
@@ -50,6 +51,7 @@ async fn members_sync_as_each_is_told_and_one_whose_files_have_another_size_is_l
         .map(|m| m.flush_disk_type.as_str())
         .collect();
     assert_eq!(modes, ["SYNC_FLUSH", "ASYNC_FLUSH", "SYNC_FLUSH"]);
+
     let other = Arc::clone(cluster.nodes[2].here.as_ref().unwrap());
     eventually("who is left out says why", async || {
         let expected = "mappedFileSizeCommitLog=1048576 and this member 2097152";

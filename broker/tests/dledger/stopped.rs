@@ -43,6 +43,7 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
         let response = client.invoke(&address, message("in time"), TIMEOUT);
         assert!(place(&response.await.unwrap()).is_some());
     }
+
     cluster.nodes[old].signal(Signal::STOP);
     let late: Vec<_> = clients
         .into_iter()
@@ -53,9 +54,11 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
             )
         })
         .collect();
+
     led_by_one_of(&cluster, &others).await;
     load.acknowledged(100).await;
     cluster.nodes[old].signal(Signal::CONT);
+
     // It may forward those that it reads when it knows the new leader.
     let mut forwarded = Vec::new();
     for response in late {
@@ -67,6 +70,7 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
         assert_ne!(id.host.to_string(), address);
         forwarded.extend(place(&response));
     }
+
     forwarded.sort_unstable();
     eventually("the one that was stopped follows", async || {
         let status = cluster.status(old).await;
@@ -79,6 +83,7 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
     cluster.known_as_master(leader).await;
     load.acknowledged(100).await;
     let acknowledged = load.stop().await;
+
     cluster.all_level().await;
     cluster.check(0..3, &acknowledged).await;
     for node in &cluster.nodes {
@@ -86,6 +91,7 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
         let late = found.into_iter().filter(|(_, body)| body == "late");
         assert_eq!(Vec::from_iter(late.map(|(at, _)| at)), forwarded);
     }
+
     cluster.end().await;
 }
 
@@ -100,11 +106,13 @@ async fn a_preferred_leader_that_goes_is_not_made_leader_again_while_it_drains()
         .leader(|s| s.self_id == "n0" && s.members.iter().all(|m| m.recently_active && m.sure))
         .await;
     load.acknowledged(100).await;
+
     // It would stay for as long as it has sends to forward.
     let mut acknowledged = load.stop().await;
     let connected = RemotingClient::default();
     let response = connected.invoke(&cluster.nodes[0].address, message("kept open"), TIMEOUT);
     assert!(place(&response.await.unwrap()).is_some());
+
     let term = cluster.status(0).await.unwrap().term;
     cluster.nodes[0].signal(Signal::TERM);
     led_by_one_of(&cluster, &[1, 2]).await;
@@ -116,10 +124,12 @@ async fn a_preferred_leader_that_goes_is_not_made_leader_again_while_it_drains()
         cluster.nodes[0].has_ended()
     })
     .await;
+
     let load = cluster.load();
     load.acknowledged(100).await;
     cluster.nodes[0].start();
     cluster.leader(|s| s.self_id == "n0").await;
+
     // The new senders use the bodies of the first ones again.
     acknowledged.extend(load.stop().await);
     cluster.all_level().await;

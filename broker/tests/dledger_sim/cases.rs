@@ -186,6 +186,7 @@ fn an_empty_volume_rejoins_and_its_word_counts_only_once_it_has_caught_up() {
         world.compact(id);
     }
     assert!(world.nodes[&leader].disk.borrow().base.index > 0);
+
     let lost = others(&world, leader)[0];
     let third = others(&world, leader)[1];
     world.resting = true;
@@ -193,6 +194,7 @@ fn an_empty_volume_rejoins_and_its_word_counts_only_once_it_has_caught_up() {
     world.empty(lost);
     world.isolate(lost);
     world.start(lost);
+
     // Of the two members without the leader, one may not vote, so they are no quorum.
     world.kill(leader);
     world.reconnect();
@@ -202,6 +204,7 @@ fn an_empty_volume_rejoins_and_its_word_counts_only_once_it_has_caught_up() {
         world.member(lost).hard_state().data_loss_state,
         RaftMemberDataLossState::Empty
     );
+
     world.start(leader);
     assert!(world.until(10_000, move |w| {
         let member = w.nodes[&lost].member.as_ref().unwrap();
@@ -211,6 +214,7 @@ fn an_empty_volume_rejoins_and_its_word_counts_only_once_it_has_caught_up() {
         world.nodes[&lost].disk.borrow().base.index,
         world.nodes[&third].disk.borrow().base.index
     );
+
     // Now this member may vote and is needed for the quorum.
     world.kill(third);
     world.resting = false;
@@ -225,6 +229,7 @@ fn a_machine_that_went_down_under_async_flush_does_not_vote_until_it_has_caught_
     let [lost, third] = others(&world, leader)[..] else {
         panic!()
     };
+
     // The third member gets none of the following messages. The first two acknowledge them from
     // their page caches.
     world.isolate(third);
@@ -234,6 +239,7 @@ fn a_machine_that_went_down_under_async_flush_does_not_vote_until_it_has_caught_
         drop(disk);
         world.stall_disk(id, 0);
     }
+
     let before = world.acknowledged.len();
     world.fill_segments(leader, 1);
     assert!(world.acknowledged.len() > before);
@@ -247,12 +253,14 @@ fn a_machine_that_went_down_under_async_flush_does_not_vote_until_it_has_caught_
         world.member(lost).hard_state().data_loss_state,
         RaftMemberDataLossState::LostTail
     );
+
     // The leader's process also stops for a while. If the third member were elected now, messages
     // would be lost.
     world.kill(leader);
     world.reconnect();
     world.for_ms(5_000);
     assert_eq!(world.leader(), None);
+
     world.start(leader);
     world.heal();
     assert_eq!(
@@ -274,6 +282,7 @@ fn a_group_that_lost_power_as_a_whole_under_async_flush_is_led_by_who_has_most()
         .map(|id| world.nodes[&id].disk.borrow().adopted)
         .max()
         .unwrap();
+
     for id in 1..=2 {
         world.start(id);
     }
@@ -283,6 +292,7 @@ fn a_group_that_lost_power_as_a_whole_under_async_flush_is_led_by_who_has_most()
         None,
         "the third may have more than these two"
     );
+
     world.start(3);
     assert!(world.until(10_000, |w| w.leader().is_some()));
     let leader = world.leader().unwrap();
@@ -414,6 +424,7 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
             status.membership.voters.len() == voters && status.membership.learners.is_empty()
         })
     };
+
     for id in [4, 5] {
         let add = RaftMembershipChange::AddLearner {
             id,
@@ -424,6 +435,7 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
             world.member(leader).propose(add).unwrap(),
             Err(RaftAdminRequestError::Busy)
         );
+
         world.on(leader, |m| m.propose_pending());
         world.start(id);
         let promoted = |w: &mut Simulation| {
@@ -435,6 +447,7 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
             w.on(leader, |m| m.propose_pending());
             done
         };
+
         // The request is refused while the member is copying and may not vote.
         assert!(!promoted(&mut world));
         let tries = 200;
@@ -444,6 +457,7 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
         }));
         assert!(world.until(2_000, |w| whole(w, id as usize)));
     }
+
     for id in others(&world, leader)
         .into_iter()
         .filter(|&id| id != 5)
@@ -463,6 +477,7 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
         world.for_ms(500);
         world.kill(id);
     }
+
     assert!(world.until(2_000, |w| whole(w, 3)));
     world.heal();
     assert_eq!(
@@ -567,6 +582,7 @@ fn a_preferred_member_does_not_stand_in_the_way_of_a_newer_log() {
     plan.preferred = Some(1);
     let mut world = Simulation::new(plan, false);
     assert!(world.until(30_000, |w| w.leader() == Some(1) && w.all_sound()));
+
     // It stores messages that no other member has; the others elect one of themselves.
     world.isolate(1);
     for _ in 0..40 {
@@ -574,6 +590,7 @@ fn a_preferred_member_does_not_stand_in_the_way_of_a_newer_log() {
     }
     world.on(1, |m| m.propose_pending());
     assert!(world.until(5_000, |w| w.leader().is_some_and(|l| l != 1)));
+
     world.resting = true;
     let newer = world.leader().unwrap();
     let third = 5 - newer;
@@ -581,6 +598,7 @@ fn a_preferred_member_does_not_stand_in_the_way_of_a_newer_log() {
     world.kill(newer);
     world.start(newer);
     assert!(world.member(1).log().last_index() > world.member(newer).log().last_index());
+
     world.reconnect();
     assert!(world.until(5_000, |w| w.leader().is_some()));
     world.start(third);

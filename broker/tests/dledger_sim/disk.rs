@@ -124,6 +124,7 @@ impl SimDisk {
         else {
             return;
         };
+
         if first.index <= self.base.index + 1 {
             return;
         }
@@ -261,6 +262,7 @@ impl RaftEntryLog for SimLog {
             disk.adopted,
             "frames of senders are in the way"
         );
+
         let len = frame_len(payload);
         let phy_offset = disk.place(len.into());
         let d = RaftEntryDescriptor {

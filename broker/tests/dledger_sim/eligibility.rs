@@ -70,6 +70,7 @@ fn a_member_without_room_is_asked_in_vain_and_leaves_the_election_to_the_others(
         let [full, third] = others(&world, leader)[..] else {
             panic!()
         };
+
         world.resting = true;
         world.for_ms(300);
         world.fill_disk(full, true);
@@ -79,12 +80,14 @@ fn a_member_without_room_is_asked_in_vain_and_leaves_the_election_to_the_others(
             Err(RaftAdminRequestError::Unfit(full))
         );
         assert_eq!(world.member(leader).successor(), Some(third));
+
         world.kill(leader);
         // With two full disks nothing can be committed, but consumers still need a leader.
         let first = world
             .until(10_000, |w| elected(w).is_some())
             .then(|| elected(&world));
         assert_eq!(first, Some(Some(third)), "seed {seed}");
+
         world.start(leader);
         world.heal();
     }
@@ -259,6 +262,7 @@ fn what_a_follower_acknowledged_before_it_lost_its_tail_does_not_count() {
         panic!()
     };
     world.resting = true;
+
     // Because of a membership change every member saves the commit index.
     let add = RaftMembershipChange::AddLearner {
         id: 4,
@@ -269,15 +273,18 @@ fn what_a_follower_acknowledged_before_it_lost_its_tail_does_not_count() {
         assert!(world.member(leader).propose(change).unwrap().is_ok());
         world.on(leader, |m| m.propose_pending());
     }
+
     world.for_ms(500);
     let before = world.acknowledged.len();
     let end = world.member(leader).status().commit_index;
+
     // The message reaches the disk of one follower only.
     world.stall_disk(leader, 2_500);
     let record = end + 1;
     world.swallowed =
         Box::new(move |m| m.to == third && m.entries.iter().any(|e| e.index >= record));
     assert!(world.send_to(leader));
+
     world.on(leader, |m| m.propose_pending());
     let acknowledged = move |w: &Simulation| {
         let status = w.nodes[&leader].member.as_ref().unwrap().status();
@@ -287,6 +294,7 @@ fn what_a_follower_acknowledged_before_it_lost_its_tail_does_not_count() {
             .any(|m| m.id == loses && m.match_index == record)
     };
     assert!(world.until(1_000, acknowledged));
+
     // This follower loses the message and returns without it.
     world.swallowed = Box::new(move |m| m.entries.iter().any(|e| e.index >= record));
     world.power_cut(loses);
@@ -294,6 +302,7 @@ fn what_a_follower_acknowledged_before_it_lost_its_tail_does_not_count() {
     world.start(loses);
     world.for_ms(3_500);
     assert_eq!(world.leader(), Some(leader));
+
     let written = world.nodes[&leader].disk.borrow().written;
     assert!(written >= record, "the leader has it at last");
     assert_eq!(world.acknowledged.len(), before, "one of three has it");

@@ -50,6 +50,7 @@ fn a_leader_that_was_frozen_is_not_sent_the_same_entries_again_and_again() {
 fn a_member_that_is_far_behind_gets_its_entries_a_few_messages_at_a_time() {
     const AWAY_MS: u64 = 30_000;
     let window = MAX_INFLIGHT_CATCHING_UP as u64 * APPEND_BYTES;
+
     // The messages in flight to a frozen member arrive later; those to an isolated one are lost.
     for is_frozen in [true, false] {
         let (mut world, leader) = group(3, true);
@@ -60,8 +61,10 @@ fn a_member_that_is_far_behind_gets_its_entries_a_few_messages_at_a_time() {
         } else {
             world.isolate(late);
         }
+
         world.resting = true;
         world.padding = 1_800;
+
         // In order, as over TCP. Each refusal of a message that came early would open a new window.
         world.plan.max_delay = 1;
         while log_end(&world, leader) < 2 * window {
@@ -71,6 +74,7 @@ fn a_member_that_is_far_behind_gets_its_entries_a_few_messages_at_a_time() {
             world.on(leader, SimMember::propose_pending);
             world.for_ms(10);
         }
+
         world.for_ms(returns_at - 1 - world.now);
         world.reconnect();
         let sent = count_bytes_to(&mut world, late);
@@ -81,6 +85,7 @@ fn a_member_that_is_far_behind_gets_its_entries_a_few_messages_at_a_time() {
             let burst = sent.take();
             assert!(burst <= window + APPEND_BYTES, "{burst} bytes at once");
         }
+
         world.heal();
     }
 }

@@ -41,6 +41,7 @@ fn whatever_happens_no_acknowledged_record_is_lost_and_the_group_comes_back() {
     let next = AtomicU64::new(from);
     let failed = Mutex::new(Vec::new());
     let told = Mutex::new(world::SimStats::default());
+
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(2, |n| n.get()) {
             scope.spawn(|| {
@@ -58,12 +59,14 @@ fn whatever_happens_no_acknowledged_record_is_lost_and_the_group_comes_back() {
             });
         }
     });
+
     let failed = failed.into_inner().unwrap();
     assert!(
         failed.is_empty(),
         "seeds {failed:?} failed; DLEDGER_SIM_SEED={} tells what happened",
         failed[0]
     );
+
     let told = told.into_inner().unwrap();
     println!("{seeds} seeds: {told:?}");
     if from == 0 && seeds >= SEEDS {

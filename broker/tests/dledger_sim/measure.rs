@@ -141,6 +141,7 @@ fn what_the_core_costs_an_entry() {
                     .unwrap()
             })
             .collect();
+
         // Only the leader's calls are measured, not those of the followers.
         let mut lead = Duration::ZERO;
         let mut messages = 0_u64;
@@ -169,6 +170,7 @@ fn what_the_core_costs_an_entry() {
                 }
             }
         };
+
         let leader = loop {
             for m in &mut members {
                 m.tick().unwrap();
@@ -181,6 +183,7 @@ fn what_the_core_costs_an_entry() {
                 break at;
             }
         };
+
         (lead, messages) = Default::default();
         let mut position = members[leader].log().end();
         let begin = Instant::now();
@@ -199,6 +202,7 @@ fn what_the_core_costs_an_entry() {
             entries += batch;
             deliver(&mut members, &mut lead, &mut messages);
         }
+
         let used = cpu() - used;
         let committed = members[leader].status().commit_index;
         assert_eq!(committed, members[leader].log().last_index());

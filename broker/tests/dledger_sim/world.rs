@@ -338,6 +338,7 @@ impl Simulation {
     pub(crate) fn start(&mut self, id: u64) {
         let configured = self.configured(id);
         let sync = self.plan.sync[id as usize - 1];
+
         // The clocks of machines differ, and after a restart a clock may show an earlier time.
         let late = self.late + self.aside.below(5) * self.aside.below(1000);
         let now_ms = self.now.saturating_sub(late);
@@ -358,6 +359,7 @@ impl Simulation {
             writing: false,
         });
         assert!(node.member.is_none());
+
         node.disk.borrow_mut().start(sync);
         node.life += 1;
         node.gate = Arc::new(RaftProposalIndexAssigner::new(MAX_UNCOMMITTED));
@@ -368,6 +370,7 @@ impl Simulation {
         node.writing = false;
         let saved = node.disk.borrow().state.clone();
         let saved = saved.map(|bytes| HardState::decode(&bytes).expect("a whole state file"));
+
         let settings = RaftSettings {
             id,
             membership: configured,
@@ -377,6 +380,7 @@ impl Simulation {
             now_ms,
             election_timeout_seed: self.plan.seed ^ node.life << 32,
         };
+
         let member = RaftMember::new(
             settings,
             saved,
@@ -388,6 +392,7 @@ impl Simulation {
         node.conf = member.status().membership;
         let life = node.life;
         let standing = member.hard_state().data_loss_state;
+
         node.member = Some(member);
         self.say(|_| format!("n{id} starts, {standing:?}"));
         let first = self.random.below(TICK_MS);
@@ -556,6 +561,7 @@ impl Simulation {
         self.plan.double = 0;
         self.plan.max_delay = 5;
         let all: Vec<u64> = self.nodes.keys().copied().collect();
+
         for id in all {
             let node = self.node(id);
             node.stalled_until = 0;
@@ -566,17 +572,20 @@ impl Simulation {
                 self.fail(id);
             }
         }
+
         let down: Vec<u64> = self
             .nodes
             .iter()
             .filter(|(_, n)| n.member.is_none() && n.conf.voters.len() < 100)
             .map(|(&id, _)| id)
             .collect();
+
         for id in down {
             if self.belongs(id) {
                 self.start(id);
             }
         }
+
         self.resting = true;
         let whole = self.until(HEALED_WITHIN, Self::is_whole);
         assert!(whole, "the group is not whole again: {}", self.state());
@@ -588,6 +597,7 @@ impl Simulation {
             "nothing is acknowledged any more: {}",
             self.state()
         );
+
         self.resting = true;
         assert!(self.until(HEALED_WITHIN, Self::is_whole));
         let all: Vec<u64> = self.nodes.keys().copied().collect();
@@ -636,6 +646,7 @@ impl Simulation {
         };
         let status = lead.status();
         let last = status.last_index;
+
         status.persisted_index == last
             && status.commit_index == last
             && !self.nodes[&leader].gate.is_waiting()
@@ -669,6 +680,7 @@ impl Simulation {
             "messages breed: {}",
             self.state()
         );
+
         let whom = match &event {
             SimEvent::Tick(id, life)
             | SimEvent::Write(id, life)
@@ -690,6 +702,7 @@ impl Simulation {
             }
             _ => None,
         };
+
         match event {
             SimEvent::Tick(id, life) => {
                 let node = self.node(id);
@@ -776,6 +789,7 @@ impl Simulation {
             SimEvent::Heal => self.blocked.clear(),
             SimEvent::Room(id) => self.fill_disk(id, false),
         }
+
         if let Some(id) = whom {
             self.check_order(id);
         }
@@ -836,6 +850,7 @@ impl Simulation {
         let Some(member) = node.member.as_mut() else {
             return;
         };
+
         let RaftPendingActions {
             messages,
             new_commit: commit,
@@ -849,6 +864,7 @@ impl Simulation {
             "the library holds {} entries",
             member.unstable()
         );
+
         {
             let mut disk = node.disk.borrow_mut();
             // Checks the log matching property for all new entries.
@@ -867,12 +883,14 @@ impl Simulation {
                 node.checked = node.checked.max(base);
             }
         }
+
         if let Some(cut) = truncated_phy_offset {
             self.count.cuts += 1;
             let before = node.waiting.len();
             node.waiting.retain(|s| s.end <= cut);
             self.count.doubtful += (before - node.waiting.len()) as u64;
         }
+
         if let Some(conf) = membership {
             node.conf = conf;
         }
@@ -895,6 +913,7 @@ impl Simulation {
                 }
             }
         }
+
         if let Some(commit) = commit {
             self.committed_on(id, commit);
         }
@@ -947,6 +966,7 @@ impl Simulation {
         assert!(commit > node.told, "n{id}: the commit mark went back");
         node.told = commit;
         let disk = node.disk.borrow();
+
         for index in node.checked.max(disk.base.index) + 1..=commit.index {
             let (d, frame) = disk.frame(index).expect("what is committed is in the log");
             let of_this = (d.term, disk.chain(index));
@@ -966,10 +986,12 @@ impl Simulation {
                     }
                 }
             }
+
             if index == commit.index {
                 assert_eq!(d.end(), commit.end_phy_offset);
             }
         }
+
         node.checked = commit.index;
         drop(disk);
         let mut newest = self.acknowledged.last().map_or(0, |a| a.0);
@@ -977,6 +999,7 @@ impl Simulation {
             .waiting
             .iter()
             .partition(|s| s.end <= commit.end_phy_offset);
+
         node.waiting = rest;
         for sent in done {
             let disk = node.disk.borrow();
@@ -989,6 +1012,7 @@ impl Simulation {
             self.acknowledged.push((sent.index, disk.chain(sent.index)));
             newest = newest.max(sent.index);
         }
+
         self.acknowledged.sort_unstable();
     }
 
@@ -1027,6 +1051,7 @@ impl Simulation {
         else {
             return;
         };
+
         self.count.reads_at_leaders += 1;
         if self
             .leaders
@@ -1036,6 +1061,7 @@ impl Simulation {
         {
             self.count.reads_at_deposed_leaders += 1;
         }
+
         let shown = node.told.index;
         let hidden = self
             .acknowledged
@@ -1081,6 +1107,7 @@ impl Simulation {
             }
             assert!(m.entries.len() == 1 || m.frames_len() <= APPEND_BYTES);
         }
+
         let mut bytes = Vec::new();
         m.encode(&mut bytes);
         if self.blocked.contains(&(m.from, m.to))
@@ -1089,6 +1116,7 @@ impl Simulation {
         {
             return;
         }
+
         if self.random.permille(self.plan.double) {
             let wait = self.random.below(4 * self.plan.max_delay);
             self.at(wait, SimEvent::Deliver(bytes.clone(), frames.clone()));
@@ -1108,6 +1136,7 @@ impl Simulation {
             self.at(wait, SimEvent::Deliver(bytes, frames));
             return;
         }
+
         let standing = node.member.as_ref().map(|m| m.hard_state().data_loss_state);
         self.on(to, |member| member.step(m, &frames));
         let Some(node) = self.nodes.get(&to) else {
@@ -1120,6 +1149,7 @@ impl Simulation {
         {
             self.count.recovered += 1;
         }
+
         self.check_order(to);
     }
 
@@ -1159,6 +1189,7 @@ impl Simulation {
         payload.resize(8 + size, 7);
         let len = disk::frame_len(&payload);
         let mut disk = node.disk.borrow_mut();
+
         if disk.broken || disk.full || node.crowded {
             return false;
         }
@@ -1167,6 +1198,7 @@ impl Simulation {
             return false;
         };
         assert!(node.member.is_some());
+
         let d = RaftEntryDescriptor {
             index: stamp.index,
             term: stamp.term,
@@ -1219,6 +1251,7 @@ impl Simulation {
                 })
             })
         });
+
         let pending = self.nodes.values().any(|n| {
             let disk = n.disk.borrow();
             disk.frames.iter().rev().take(50).any(|(d, _)| {
@@ -1248,6 +1281,7 @@ impl Simulation {
             .filter(|&id| self.belongs(id))
             .collect();
         let mut target = self.random.pick(&all);
+
         if self.random.permille(400) {
             target = self.leader().or(target);
         }
@@ -1256,6 +1290,7 @@ impl Simulation {
         };
         let running = self.nodes[&id].member.is_some();
         let restart_after = 50 + self.random.below(2500);
+
         match self.random.below(100) {
             0..20 if running => {
                 self.kill(id);
@@ -1399,6 +1434,7 @@ impl Simulation {
                 address: format!("n{id}:1"),
             }
         };
+
         if let RaftMembershipChange::Promote { id } = change
             && self.shaky(id)
         {
@@ -1406,6 +1442,7 @@ impl Simulation {
             // would begin with one voter too few.
             return;
         }
+
         let mut proposed = None;
         self.on(leader, |m| {
             m.propose(change.clone()).map(|p| proposed = Some(p))
@@ -1415,6 +1452,7 @@ impl Simulation {
         }
         self.say(|_| format!("n{leader} proposes {change:?}"));
         self.count.changes += 1;
+
         if let RaftMembershipChange::AddLearner { id, .. } = change {
             // This is a new pod: no process runs under this id, and its volume is empty.
             if self.nodes.get(&id).is_some_and(|n| n.member.is_some()) {

@@ -27,6 +27,7 @@ pub(crate) async fn fail_masters(
         before(&group.members[master].address).await;
         load.longest_gap();
         let member = &mut group.members[master];
+
         match fault {
             "kill" => member.kill(),
             "freeze" => member.signal(Signal::STOP),
@@ -48,6 +49,7 @@ pub(crate) async fn fail_masters(
                 group.start_all();
             }
         }
+
         if matches!(fault, "kill" | "freeze" | "stop") {
             let (next, _) = group.in_sync(&others).await;
             group.known_as_master(next).await;
@@ -99,6 +101,7 @@ async fn a_master_whose_disk_is_full_hands_over() {
         member.start_here(disk.clone()).await;
     }
     let load = group.load();
+
     // Several log files, so that retention has a choice.
     load.acknowledged(6 * MESSAGES).await;
     let full = group.settled().await;
@@ -109,6 +112,7 @@ async fn a_master_whose_disk_is_full_hands_over() {
     .await;
     let election = status.state.unwrap().election;
     assert_eq!(election.reason, ElectionReason::MasterResigned);
+
     load.acknowledged(MESSAGES).await;
     disks[full].fill(0);
     group.check(&load.stop().await).await;

@@ -68,6 +68,7 @@ impl Application {
             let is_half = kind.starts_with("TRAN");
             let properties = format!("UNIQ_KEY\u{1}U{n}\u{2}{kind}\u{2}");
             let now = runtime::time::unix_ms();
+
             // The stream's chunks then end inside of records.
             let padded = format!("{body}{}", " ".repeat(n % 4 * 12_000));
             let send = send_request(TOPIC, 0, 1, &properties, padded.as_bytes())
@@ -76,6 +77,7 @@ impl Application {
             let Some(sent) = self.call(send).await else {
                 continue;
             };
+
             if is_half {
                 let position = i64::from_str_radix(&sent.ext("msgId").unwrap()[16..], 16);
                 let position = position.unwrap().to_string();
@@ -91,6 +93,7 @@ impl Application {
                     assert!(begun.elapsed() < TIMEOUT, "the commit is refused");
                 }
             }
+
             self.promised.lock().insert(body);
         }
     }
@@ -121,6 +124,7 @@ impl Application {
                 // What comes again has gone through the retry topic.
                 assert!(is_new, "a new master has forgotten the lease of {offset}");
             }
+
             if let Some(offset) = offsets.first() {
                 let handle = format!("{offset} {time} {INVISIBLE_MS} 0 0 {GROUP} 0 {offset}");
                 let ack = request(code::ACK_MESSAGE, &queue).with_ext("offset", *offset);

@@ -44,6 +44,7 @@ impl FailoverGroup {
             ..name_server_config(dir)
         };
         let names = NameServer::start(config).await.unwrap();
+
         let member = |k: usize| {
             let member = TestMember::new(dir, format!("member-{k}"), ports[k]);
             let text = format!(
@@ -56,6 +57,7 @@ impl FailoverGroup {
             fs::write(&member.conf, text).unwrap();
             member
         };
+
         let admin = admin_client(names.address().to_string());
         Self {
             members: (0..members).map(member).collect(),

@@ -133,6 +133,7 @@ async fn a_slave_is_promoted_only_when_it_has_every_acknowledged_message() {
             .promote(GROUP, Some(2 - master as u64), false)
             .await
     };
+
     let heal = async {
         pair.until_decided(master).await;
         // The change that has not happened costs no send.
@@ -146,6 +147,7 @@ async fn a_slave_is_promoted_only_when_it_has_every_acknowledged_message() {
         pair.replication[master].heal();
     };
     tokio::join!(eventually("the switchover", promote), heal);
+
     assert_eq!(pair.group.settled().await, 1 - master);
     pair.group.check(&acknowledged).await;
     pair.group.end().await;
@@ -182,6 +184,7 @@ async fn without_the_controller_a_master_that_stops_waits_for_its_in_sync_slave(
         .await
         .unwrap()
         .master_commit_log_max_offset;
+
     pair.group.members[master].signal(Signal::TERM);
     pair.assert_stays(master).await;
     pair.heal(master).await;
@@ -198,6 +201,7 @@ async fn a_slave_that_stops_without_the_controller_is_not_elected_before_it_has_
     let mut group = FailoverGroup::start(dir.path(), 2, ASYNC).await;
     let master = group.settled().await;
     let slave = 1 - master;
+
     // An empty log is never trusted.
     let sent = group.client(master).send(message("first")).await;
     assert!(sent.is_success());
@@ -233,6 +237,7 @@ async fn stop_master_with_fixed_role(has_name_server: bool) {
     ];
     let mut pair = ProxiedPair::start(dir.path(), roles).await;
     let [master, slave] = [0, 1].map(|at| pair.group.members[at].address.clone());
+
     eventually("a slave that follows and is registered", async || {
         let admin = &pair.group.admin;
         let groups = admin.cluster_info().await.unwrap().broker_addr_table;
@@ -242,6 +247,7 @@ async fn stop_master_with_fixed_role(has_name_server: bool) {
             && admin.ha_status(&master).await.unwrap().in_sync_slave_nums == 1
     })
     .await;
+
     let mut acknowledged = pair.outrun_slave(0).await;
     if !has_name_server {
         pair.group.stop_name_server().await;
@@ -250,6 +256,7 @@ async fn stop_master_with_fixed_role(has_name_server: bool) {
     pair.until_refuses_sends(0, &mut acknowledged).await;
     pair.assert_stays(0).await;
     pair.assert_refuses_sends(0).await;
+
     pair.heal(0).await;
     let found = eventually("the slave's queues", async || {
         Some(read_all(&slave).await).filter(|found| found.len() >= acknowledged.len())

@@ -157,6 +157,7 @@ async fn controller_mode_is_turned_on_and_off_with_the_messages_kept() {
             };
             fs::write(&member.conf, confs[k].clone() + fixed).unwrap();
         }
+
         group.start_all();
         let master = if is_elected {
             group.settled().await
@@ -170,6 +171,7 @@ async fn controller_mode_is_turned_on_and_off_with_the_messages_kept() {
         };
         let client = group.client(master);
         let body = round.to_string();
+
         eventually("the message is stored", async || {
             let response = client
                 .send(send_request(TOPIC, 0, 4, "", body.as_bytes()))
@@ -179,6 +181,7 @@ async fn controller_mode_is_turned_on_and_off_with_the_messages_kept() {
         .await;
         expected.push(body);
         assert_eq!(bodies(&group, master).await, expected);
+
         // The slave stops first, so that the master keeps its role.
         for at in [1 - master, master] {
             if group.members[at].runs() {
@@ -187,6 +190,7 @@ async fn controller_mode_is_turned_on_and_off_with_the_messages_kept() {
             }
         }
     }
+
     group.end().await;
 }
 

@@ -69,6 +69,7 @@ impl ActingMasterCluster {
             ..small_config(&directory)
         };
         change(&mut config);
+
         let clock = Arc::clone(&self.clock) as Arc<dyn Clock>;
         let broker = Broker::start_with_clock(BrokerSettings::new(config).unwrap(), clock);
         let broker = broker.await.unwrap();
@@ -282,12 +283,14 @@ async fn without_remote_escape_messages_wait_for_the_master() {
     })
     .await;
     cluster.clock.set_forward(Duration::from_mins(1));
+
     let master = cluster.start("a", 0, stays).await;
     eventually("its message", async || {
         master.state.store.max_offset("T", 0) == 1
     })
     .await;
     assert_eq!(other.state.store.max_offset("T", 0), 0);
+
     for broker in [slave, master, other] {
         broker.shutdown().await;
     }

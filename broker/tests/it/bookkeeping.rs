@@ -21,6 +21,7 @@ async fn properties_of_the_broker_are_removed_and_those_of_clients_are_kept() {
         "INNER_MULTI_QUEUE_OFFSET",
         "POP_CK",
     ];
+
     let of_clients = [
         "INNER_MULTI_DISPATCH",
         "CHECK_IMMUNITY_TIME_IN_SECONDS",
@@ -31,6 +32,7 @@ async fn properties_of_the_broker_are_removed_and_those_of_clients_are_kept() {
         "MAX_RECONSUME_TIMES",
         "__SHARDINGKEY",
     ];
+
     let rig = TestBroker::start().await;
     for name in of_broker.into_iter().chain(of_clients) {
         let properties = format!("{name}\u{1}x\u{2}");
@@ -39,6 +41,7 @@ async fn properties_of_the_broker_are_removed_and_those_of_clients_are_kept() {
         let value = property(&MessageRecordView::parse(&stored).unwrap(), name);
         assert_eq!(value.is_some(), of_clients.contains(&name), "{name}");
     }
+
     let marker = send_request("T", 0, 1, "TIMER_DEL_UNIQKEY\u{1}x\u{2}", b"body");
     assert_eq!(
         rig.admin.send(marker).await.code,
@@ -67,6 +70,7 @@ async fn internal_topics_take_no_messages_from_clients() {
             "{topic}"
         );
     }
+
     rig.stop().await;
 }
 
@@ -92,6 +96,7 @@ async fn delivery_progress_is_saved_although_the_newest_delivery_is_never_on_dis
     };
     let deadline = Instant::now() + TIMEOUT;
     let mut pace = tokio::time::interval(std::time::Duration::from_millis(50));
+
     while !(level_is_saved() && timer_is_saved()) {
         assert!(
             Instant::now() < deadline,
@@ -104,5 +109,6 @@ async fn delivery_progress_is_saved_although_the_newest_delivery_is_never_on_dis
         }
         pace.tick().await;
     }
+
     rig.stop().await;
 }

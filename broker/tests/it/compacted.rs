@@ -152,6 +152,7 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
     let admin = RecordingClient::of(&first);
     create(&admin).await;
     admin.create_group("G").await;
+
     let mut expected = BTreeMap::new();
     for n in 0..50 {
         let name = n.to_string();
@@ -159,6 +160,7 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
         admin.produce(TOPIC, 0, &value, &key(&name)).await;
         expected.insert(name, value);
     }
+
     let end = first.state.store.appended_offset();
     fill(&admin, 3).await;
     eventually("the slave to have everything", async || {
@@ -168,6 +170,7 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
     second
         .state
         .update_config(|config| config.file_reserved_time = 0);
+
     // The slave looks at its files, and must not delete or copy anything by itself.
     let written = second.state.store.appended_offset();
     for _ in 0..20 {
@@ -176,8 +179,10 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
     }
     assert_eq!(second.state.store.min_phy_offset(), 0);
     assert_eq!(second.state.store.appended_offset(), written);
+
     deleted_below(&first, end).await;
     deleted_below(&second, end).await;
+
     // Until then, retention could delete a file while the logs are compared.
     eventually("both to have the copies, and only one file", async || {
         let mut stores = [&first, &second].into_iter().map(|b| &b.state.store);
@@ -187,6 +192,7 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
     .await;
     same_log(&first, &second);
     assert_eq!(state(&admin, &first, 0).await, expected);
+
     first.shutdown().await;
     second.shutdown().await;
     let promoted = BrokerConfig {

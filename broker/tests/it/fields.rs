@@ -326,6 +326,7 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
         21_001..=21_003 | 21_005 => &[("caller", "127.0.0.1:1"), ("from", "0"), ("to", "9")],
         _ => return None,
     };
+
     let body = match code {
         code::HEART_BEAT => {
             r#"{"clientID":"c","consumerDataSet":[{"groupName":"G","subscriptionDataSet":[{"topic":"T","subString":"*","subVersion":1}]}]}"#
@@ -416,6 +417,7 @@ async fn every_request_with_a_bad_field_gets_a_documented_code() {
             "{name}, {what}: refused without a text"
         );
     };
+
     for code in known {
         let (fields, body) = request(code).unwrap_or_else(|| panic!("{code} has no row here"));
         let body = body.as_bytes();
@@ -436,12 +438,14 @@ async fn every_request_with_a_bad_field_gets_a_documented_code() {
             call(code, fields, &body, &format!("body {shown:?}")).await;
         }
     }
+
     // No name or number made the tables grow without bound, and the broker serves on.
     let table = broker.state.metadata.topics.table();
     let queues = table.iter().map(|topic| topic.config.read_queue_nums);
     assert!(queues.map(i64::from).sum::<i64>() < 20_000);
     assert!(broker.state.metadata.groups.names().len() < 200);
     assert!(broker.state.clients.consumers.count() < 10);
+
     let response = client
         .call(send_request("Still", 0, 4, "", b"serves"))
         .await;
@@ -478,5 +482,6 @@ async fn no_default_replaces_an_invalid_number_or_a_required_field() {
         let remark = response.remark.unwrap();
         assert!(remark.contains(&format!("<{name}>")), "{remark}");
     }
+
     rig.stop().await;
 }

@@ -120,6 +120,7 @@ async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
     for price in [7, 1, 2, 3] {
         client.call(order(price, b"-")).await;
     }
+
     let body = HeartbeatData {
         client_id: "c".into(),
         consumer_data_set: vec![ConsumerData {
@@ -131,11 +132,13 @@ async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
         }],
         ..HeartbeatData::default()
     };
+
     let heartbeat = RemotingCommand::request(request_code::HEART_BEAT);
     let body = json::to_vec(&body, MessageQueueJsonKeyStyle::Escaped);
     client.call(heartbeat.with_body(body)).await;
     let found = client.call(sql(0, "price = 7", LONG_MS)).await;
     assert_eq!((prices(&found), next(&found)), (vec!["7".to_owned()], 4));
+
     // The call would time out if the broker held the pull for as long as it may.
     let nothing = client.call(sql(4, "price = 7", LONG_MS)).await;
     assert_eq!(nothing.code, response_code::PULL_NOT_FOUND);
@@ -151,6 +154,7 @@ async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
     let producer = TestClient::of(&broker);
     producer.call(order(1, b"-")).await;
     let waiting = client.call(sql(1, "price BETWEEN 5 AND 6 AND region = 'eu'", 60_000));
+
     let sends = async {
         eventually("the pull waits", async || {
             broker.state.suspended_polls.len() == 1
@@ -164,6 +168,7 @@ async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
     };
     let (response, ()) = tokio::join!(waiting, sends);
     assert_eq!((prices(&response), next(&response)), (vec!["5".into()], 5));
+
     // At the end of its time it has passed what it did not want.
     let waiting = client.call(sql(5, "price > 9", 500));
     let sends = async {
@@ -195,6 +200,7 @@ async fn a_pull_through_many_unwanted_messages_goes_on_and_misses_none() {
             sent.unwrap();
         }
     }
+
     let queue = broker.state.store.find_queue("orders", 0).unwrap();
     eventually("all are stored", async || {
         queue.max_offset() == MESSAGES as i64
@@ -203,6 +209,7 @@ async fn a_pull_through_many_unwanted_messages_goes_on_and_misses_none() {
     let mut found = Vec::new();
     let mut offset = 0;
     let mut pulls = 0;
+
     while offset < MESSAGES as i64 {
         let expression = "price IN ('3', '2500', '7001', '11999') OR price = 7000.0";
         let response = client.call(sql(offset, expression, 0)).await;
@@ -211,6 +218,7 @@ async fn a_pull_through_many_unwanted_messages_goes_on_and_misses_none() {
         offset = next(&response);
         pulls += 1;
     }
+
     assert_eq!(found, ["3", "2500", "7000", "7001", "11999"]);
     assert!(pulls < 20, "{pulls} pulls");
     broker.shutdown().await;

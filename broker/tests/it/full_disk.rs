@@ -39,6 +39,7 @@ async fn consumers_drain_a_full_disk_and_their_retries_cannot_use_it_up() {
     for body in ["a", "b"] {
         rig.admin.produce("T", 0, body, "").await;
     }
+
     for (percent, body, takes_retries) in [(93, "a", true), (97, "b", false)] {
         disk.fill(percent);
         until_producers_are_refused(&rig).await;
@@ -51,10 +52,12 @@ async fn consumers_drain_a_full_disk_and_their_retries_cannot_use_it_up() {
         let is_success = response.map(|response| response.is_success());
         assert_eq!(is_success, takes_retries.then_some(true));
     }
+
     assert_eq!(
         rig.broker.state.metadata.offsets.query("G", "T", 0),
         Some(2)
     );
+
     // The retry had a delay level, so this is also the delivery of a delayed message.
     rig.admin.until_pulled("H", "%RETRY%H", 0, 0).await;
     rig.stop().await;
@@ -82,6 +85,7 @@ async fn a_timer_message_pins_no_file_on_the_full_disks_of_master_and_slave() {
     };
     let master = start(0, BrokerRole::AsyncMaster).await;
     let slave = start(1, BrokerRole::Slave).await;
+
     master
         .admin
         .produce("T", 0, "later", "TIMER_DELAY_SEC\u{1}3600\u{2}")
@@ -98,6 +102,7 @@ async fn a_timer_message_pins_no_file_on_the_full_disks_of_master_and_slave() {
         states[1].store.writable().is_err()
     })
     .await;
+
     for state in states {
         state.update_config(|config| config.clean_file_forcibly_enable = true);
         eventually("the first file is deleted", async || {
@@ -109,6 +114,7 @@ async fn a_timer_message_pins_no_file_on_the_full_disks_of_master_and_slave() {
         })
         .await;
     }
+
     disk.fill(50);
     eventually("room", async || states[0].store.writable().is_ok()).await;
     master.admin.produce("T", 0, "accepted", "").await;
@@ -128,6 +134,7 @@ async fn the_end_of_the_reserve_is_for_deliveries_that_free_the_oldest_file() {
         .start()
         .await;
     let state = &rig.broker.state;
+
     // A first delivery shows that the thread has started.
     rig.admin.produce("T", 0, "first", "DELAY\u{1}1\u{2}").await;
     rig.admin.until_pulled("G", "T", 0, 0).await;
@@ -136,9 +143,11 @@ async fn the_end_of_the_reserve_is_for_deliveries_that_free_the_oldest_file() {
     fill_a_file(&rig).await;
     rig.admin.produce("T", 2, "new", "DELAY\u{1}1\u{2}").await;
     let due = state.node.clock.now_ms() + 1_000;
+
     disk.fill(97);
     until_producers_are_refused(&rig).await;
     eventually("both are due", async || state.node.clock.now_ms() > due).await;
+
     // Level 1 is tried before level 2.
     rig.broker
         .master_services()

@@ -291,6 +291,7 @@ async fn rig(clock: &Arc<AdjustableClock>) -> (TestBroker, u16) {
         })
         .start()
         .await;
+
     for (topic, kind, queues) in [
         ("T", "NORMAL", "2"),
         ("F", "FIFO", "2"),
@@ -309,6 +310,7 @@ async fn rig(clock: &Arc<AdjustableClock>) -> (TestBroker, u16) {
         let code = request_code::UPDATE_AND_CREATE_TOPIC;
         rig.admin.ok(code, &fields).await;
     }
+
     (rig, port)
 }
 
@@ -474,6 +476,7 @@ async fn a_transaction_is_delivered_after_its_commit_or_after_a_question() {
         message_type: message_type::TRANSACTION,
         ..SystemProperties::default()
     };
+
     let end = async |transaction_id: String, resolution| {
         let request = EndTransactionRequest {
             topic: Some(Resource::named("X")),
@@ -484,6 +487,7 @@ async fn a_transaction_is_delivered_after_its_commit_or_after_a_question() {
         let response: EndTransactionResponse = client.call("EndTransaction", request).await;
         response.status.unwrap()
     };
+
     client.send("X", "asked", half()).await;
     let question = loop {
         let command = commands.message().await.unwrap().unwrap();
@@ -492,6 +496,7 @@ async fn a_transaction_is_delivered_after_its_commit_or_after_a_question() {
         }
     };
     assert_eq!(&*question.message.unwrap().body, b"asked");
+
     let status = end(question.transaction_id, resolution::COMMIT).await;
     assert_eq!(status.code, code::OK, "{}", status.message);
     let got = client.receive(poll("G", "X")).await.unwrap();
@@ -511,6 +516,7 @@ async fn an_ordered_group_gets_the_messages_of_a_group_one_after_the_other() {
     let code_of_group = request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP;
     rig.admin.with_body(code_of_group, group).await;
     let client = GrpcTestClient::connect(port, "client").await;
+
     for body in ["0", "1"] {
         let system = SystemProperties {
             message_group: Some("order-1".to_owned()),
@@ -518,6 +524,7 @@ async fn an_ordered_group_gets_the_messages_of_a_group_one_after_the_other() {
         };
         client.send("F", body, system).await;
     }
+
     let assigned: QueryAssignmentResponse = client
         .call(
             "QueryAssignment",
@@ -529,6 +536,7 @@ async fn an_ordered_group_gets_the_messages_of_a_group_one_after_the_other() {
         )
         .await;
     assert_eq!(assigned.assignments.len(), 2);
+
     rig.broker.state.pop_leases.wait_loaded().await;
     let mut found = None;
     for assignment in assigned.assignments {
@@ -543,6 +551,7 @@ async fn an_ordered_group_gets_the_messages_of_a_group_one_after_the_other() {
             found = Some((request, messages));
         }
     }
+
     let (request, first) = found.unwrap();
     assert_eq!(&*first[0].body, b"0");
     let other = ReceiveMessageRequest {
@@ -568,6 +577,7 @@ async fn a_push_consumer_keeps_a_message_for_as_long_as_it_handles_it() {
     };
     let got = client.receive(request).await.unwrap();
     let leases = &rig.broker.state.pop_leases;
+
     let due = || {
         let consumption = leases.find("G", "T").unwrap();
         let lease_queues = consumption.lock().unwrap();
@@ -577,11 +587,13 @@ async fn a_push_consumer_keeps_a_message_for_as_long_as_it_handles_it() {
             .find_map(|queue| queue.next_expiry())
             .unwrap()
     };
+
     for _ in 0..2 {
         let before = due();
         clock.set_forward(Duration::from_secs(45));
         eventually("the lease is renewed", async || due() >= before + 45_000).await;
     }
+
     assert_eq!(client.acknowledge("G", "T", &got[0]).await, code::OK);
     rig.stop().await;
 }
@@ -656,6 +668,7 @@ async fn check_accounts(of_users: bool) {
         let created = administrator.call(accounts::create(topic)).await;
         assert_eq!(created.code, response_code::SUCCESS);
     }
+
     for (signed, topic, expected) in [
         (signed(DATE, "somebody"), "own", code::OK),
         (signed(DATE, "somebody"), "other", code::FORBIDDEN),
@@ -691,6 +704,7 @@ async fn check_accounts(of_users: bool) {
             "{topic} {signed:?}"
         );
     }
+
     broker.shutdown().await;
 }
 
@@ -705,6 +719,7 @@ async fn endpoints(client: &GrpcTestClient, topic: &str) -> Result<Vec<String>, 
     if status.code != code::OK {
         return Err(status.code);
     }
+
     let mut all: Vec<String> = route
         .message_queues
         .into_iter()
@@ -737,6 +752,7 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
     .await;
     let address = broker.state.node.address();
     let admin = harness::admin_client(names.address().to_string());
+
     // Another broker has the same topic, but no address outside.
     let topic = TopicConfig {
         topic_name: "T".to_owned(),
@@ -751,6 +767,7 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
         ..small_config(&directory.path().join("other"))
     })
     .await;
+
     for broker in [&address, &other.state.node.address()] {
         admin.create_topic(broker, &topic).await.unwrap();
     }
@@ -760,6 +777,7 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
         endpoints(&from_outside, "T").await,
         Err(code::INTERNAL_SERVER_ERROR)
     );
+
     let own = format!("127.0.0.1:{inside}");
     for (listener, address) in [("public", "mq.example.org:30005"), ("vpn", "10.8.0.1:8081")] {
         let key = format!("{listener}/{own}");
@@ -768,12 +786,14 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
             .await
             .unwrap();
     }
+
     eventually("the external address", async || {
         endpoints(&from_outside, "T").await == Ok(vec!["mq.example.org:30005".to_owned()])
     })
     .await;
     let found = endpoints(&from_inside, "T").await.unwrap();
     assert!(found.contains(&own) && found.len() == 2, "{found:?}");
+
     for broker in [broker, other] {
         broker.shutdown().await;
     }
@@ -823,6 +843,7 @@ async fn an_ordered_message_becomes_a_dead_letter_after_its_last_attempt() {
         );
         clock.set_forward(Duration::from_secs(31));
     }
+
     let dead = client.receive(poll("inspectors", "%DLQ%G")).await.unwrap();
     assert_eq!((dead.len(), &*dead[0].body), (1, &b"first"[..]));
     let offsets = &rig.broker.state.metadata.offsets;
@@ -842,6 +863,7 @@ async fn tags_are_compared_by_name() {
             .produce("T", 0, tag, &format!("TAGS\u{1}{tag}\u{2}"))
             .await;
     }
+
     let request = ReceiveMessageRequest {
         filter_expression: Some(FilterExpression {
             expression: "other || BB".to_owned(),
@@ -931,6 +953,7 @@ async fn a_client_that_does_not_read_loses_its_memory_when_others_need_it() {
         .unwrap();
     let pool = &rig.broker.state.node.memory.responses;
     assert!(pool.used() > 900_000);
+
     let _others = pool.charge(pool.limit());
     eventually("its memory is freed", async || pool.used() == pool.limit()).await;
     assert_eq!(pool.evictions(), 1);

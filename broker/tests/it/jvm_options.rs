@@ -19,6 +19,7 @@ fn run(args: &str, variables: &[(&str, &str)], files: &[(&str, &str)]) -> Result
         .envs(variables.iter().copied())
         .output()
         .unwrap();
+
     if output.status.success() {
         Ok(String::from_utf8(output.stdout).unwrap())
     } else {
@@ -58,6 +59,7 @@ fn variables_of_links_to_services_set_no_key() {
     ];
     let files = [("b.conf", "brokerName=a\nlistenPort=20911")];
     let printed = run("-p -c b.conf", &variables, &files).unwrap();
+
     for line in [
         "httpPort=10913\n",
         "listenPort=20911\n",
@@ -66,6 +68,7 @@ fn variables_of_links_to_services_set_no_key() {
     ] {
         assert_contains(&printed, line);
     }
+
     let mistyped = run("-p", &[("ROCKETMQ_HTTP_PORT", "80a")], &[]);
     assert_contains(&mistyped.unwrap_err(), "ROCKETMQ_HTTP_PORT");
 }
@@ -90,6 +93,7 @@ fn system_properties_name_the_files_for_tls_and_accounts() {
             error,
         );
     }
+
     let default = [("JAVA_OPT", "-Drocketmq.acl.plain.file=/conf/plain_acl.yml")];
     run("-p -c b.conf", &default, &files).unwrap();
 }
@@ -108,11 +112,13 @@ fn the_file_of_the_proxy_names_the_file_of_the_broker_and_may_ask_for_protection
         &run_with("-p --enable-proxy", "{}").unwrap(),
         "storePathRootDir=/default\n",
     );
+
     let protected = r#"{"brokerConfigPath": "b.conf", "enableACL": true}"#;
     assert_contains(
         &run_with("-p --enable-proxy", protected).unwrap(),
         "storePathRootDir=/named\n",
     );
+
     let open = run_with(
         "-p -pc conf/rmq-proxy.json",
         r#"{"authenticationEnabled": true}"#,
@@ -133,6 +139,7 @@ fn the_keys_of_the_proxy_count_or_are_named() {
             &[("p.json", proxy), ("b.conf", "grpcServerPort=1")],
         )
     };
+
     for (args, proxy, line) in [
         ("-p", "{}", "grpcServerPort=0\n"),
         ("-p --enable-proxy", "{}", "grpcServerPort=8081\n"),
@@ -151,6 +158,7 @@ fn the_keys_of_the_proxy_count_or_are_named() {
     ] {
         assert_contains(&run_with(args, proxy).unwrap(), line);
     }
+
     let certificate = r#"{"tlsTestModeEnable": false, "tlsCertPath": "proxy.crt"}"#;
     for (args, proxy, said) in [
         (

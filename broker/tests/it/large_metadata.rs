@@ -127,6 +127,7 @@ async fn java_sees_the_last_topic_and_group_too() {
         broker.shutdown().await;
         (own.0, own.1.subscription_group_table.len())
     };
+
     let store = dir.path().join("full");
     // One row more than two pages.
     with_topics(&store, 4_001 - own.0);
@@ -139,6 +140,7 @@ async fn java_sees_the_last_topic_and_group_too() {
         groups.to_string(),
     )
     .unwrap();
+
     let broker = start_broker(small_config(&store)).await;
     let client = TestClient::of(&broker);
     for (code, fields, table) in [
@@ -156,6 +158,7 @@ async fn java_sees_the_last_topic_and_group_too() {
         let seen = as_java_reads(&client, code, fields, table).await;
         assert_eq!(seen.len(), 4_001, "{table}");
     }
+
     broker.shutdown().await;
 }
 
@@ -174,6 +177,7 @@ async fn a_slave_copies_tables_that_no_frame_holds() {
                 .commit("readers", &name(n), queue, 1_234_567_890_123);
         }
     }
+
     let slave = start_broker(BrokerConfig {
         broker_role: BrokerRole::Slave,
         broker_id: 1,
@@ -188,6 +192,7 @@ async fn a_slave_copies_tables_that_no_frame_holds() {
             && slave.state.state_log.attach()
     })
     .await;
+
     assert_eq!(
         slave.state.metadata.topics.rows().len(),
         master.state.metadata.topics.rows().len()
@@ -197,12 +202,14 @@ async fn a_slave_copies_tables_that_no_frame_holds() {
         let offsets = slave.state.metadata.offsets.offsets("readers", &name(n));
         assert_eq!(offsets.map(|o| o.len()), Some(24), "{n}");
     }
+
     // A stock slave asks for everything at once, and gets an error that explains why there is no
     // response.
     let client = TestClient::of(&master);
     let all = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET)
         .with_ext("offsetsAfter", "");
     assert!(client.call(all).await.ext("offsetsAfter").is_some());
+
     slave.shutdown().await;
     master.shutdown().await;
 }
@@ -232,12 +239,14 @@ fn a_broker_says_why_it_is_not_registered() {
         refused.as_str(),
         "name server 10.0.0.1 of namesrvAddr: no port",
     ];
+
     for line in said.map_while(Result::ok) {
         wanted.retain(|part| !line.contains(part));
         if wanted.is_empty() {
             break;
         }
     }
+
     broker.kill().unwrap();
     broker.wait().unwrap();
     assert!(wanted.is_empty(), "never said: {wanted:?}");
@@ -300,6 +309,7 @@ async fn figures_of_a_hundred_thousand_topics() {
             "brokerIP1=127.0.0.1\nbindAddress=127.0.0.1\nlistenPort=0\nhttpPort=0\nnamesrvAddr={address}\nstorePathRootDir={directory}/store\n"
         );
         std::fs::write(&conf, text).unwrap();
+
         let begun = std::time::Instant::now();
         let mut broker = ServerProcess::start(broker_program, &conf);
         let mut said = BufReader::new(broker.0.stderr.take().unwrap()).lines();
@@ -313,6 +323,7 @@ async fn figures_of_a_hundred_thousand_topics() {
         let registered = begun.elapsed();
         let admin = harness::admin_client(address);
         admin.cluster_info().await.unwrap();
+
         let begun = std::time::Instant::now();
         let route = admin.topic_route(&name(count - 1)).await.unwrap();
         let asked = begun.elapsed();
@@ -324,6 +335,7 @@ async fn figures_of_a_hundred_thousand_topics() {
         );
         resident.push(now);
     }
+
     println!(
         "more than with ten: broker {:.0} MiB, name server {:.0} MiB",
         resident[1][0] - resident[0][0],

@@ -274,6 +274,7 @@ async fn only_a_valid_name_on_a_parent_enters_a_lite_topic() {
             .await;
         assert_eq!(refused.code, response_code::MESSAGE_ILLEGAL, "{name}");
     }
+
     // A consumer sends a message on with all its properties.
     let consumed = "INNER_MULTI_DISPATCH\u{1}%LMQ%$chat$a\u{2}__LITE_TOPIC\u{1}b\u{2}";
     rig.admin.create_topic("plain", 1).await;
@@ -287,6 +288,7 @@ async fn only_a_valid_name_on_a_parent_enters_a_lite_topic() {
         properties,
     };
     push_batch_message(&mut body, &inner).unwrap();
+
     let mut batch = send_request("chat", 0, 1, "", &body).with_ext("m", "true");
     batch.code = code::SEND_BATCH_MESSAGE;
     succeed(&rig.admin, batch).await;
@@ -313,6 +315,7 @@ async fn a_message_comes_again_until_it_is_a_dead_letter_of_its_group_alone() {
         clock.set_forward(LEASE);
         rig.broker.state.pop_leases.signal().wake();
     };
+
     for _ in 0..3 {
         let suspend = [("invisibleTime", "3600000"), ("suspend", "true")];
         let change = code::CHANGE_MESSAGE_INVISIBLETIME;
@@ -320,12 +323,14 @@ async fn a_message_comes_again_until_it_is_a_dead_letter_of_its_group_alone() {
         popped = client.pop_after(&rig, later()).await;
         assert_eq!((bodies(&popped), &*popped[0].count), (vec!["a0"], "0"));
     }
+
     let again = client.pop_after(&rig, later()).await;
     assert_eq!(
         (bodies(&again), &*again[0].count),
         (vec!["a0"], "0 qo0%0 1")
     );
     assert_eq!(bodies(&client.pop_after(&rig, later()).await), ["a1"]);
+
     let store = &rig.broker.state.store;
     let (position, ..) = store.query_consume_queue("%DLQ%G", 0, 0, 9).unwrap()[0];
     let dead = store.record_at(position.unsigned_abs()).unwrap().unwrap();
@@ -345,6 +350,7 @@ async fn a_subscription_begins_where_its_option_says() {
     produce(&rig, &["a2", "a3"]).await;
     let client = LiteClient::new(&rig, "G", "one");
     let all = ["a0", "a1", "a2", "a3"];
+
     for (kind, value, first) in [
         ("TAIL_N", 1, 3),
         ("POLICY", 1, 0),
@@ -368,10 +374,12 @@ async fn a_subscription_begins_where_its_option_says() {
         );
         assert!(client.gets_nothing().await, "{kind} {value}");
     }
+
     client.sync("PARTIAL_REMOVE", &["a"]).await;
     assert!(client.gets_nothing().await);
     client.sync("PARTIAL_ADD", &["a"]).await;
     assert_eq!(bodies(&client.pop().await), all);
+
     // The end also passes messages that are on lease.
     let end = json!({"type": "POLICY", "value": 2});
     assert!(client.change("PARTIAL_ADD", &["a"], end).await.is_success());
@@ -437,6 +445,7 @@ async fn refusals_name_the_attribute_or_the_quota() {
     LiteClient::new(&rig, "G", "one")
         .sync("PARTIAL_ADD", &["a", "b"])
         .await;
+
     for (group, id, names, code, word) in [
         ("G", "one", &["c"][..], 2018, "lite.sub.client.quota"),
         ("G", "two", &["a", "b"], 2018, "maxLiteSubscriptionCount"),
@@ -448,6 +457,7 @@ async fn refusals_name_the_attribute_or_the_quota() {
         assert_eq!(refused.code, code, "{refused:?}");
         assert!(refused.remark.unwrap().contains(word), "{word}");
     }
+
     assert_eq!(state.lite_subscriptions.len(), 2);
     rig.stop().await;
 }

@@ -144,6 +144,7 @@ async fn an_empty_volume_learns_where_lite_topics_end_whose_messages_are_gone() 
     consume(&master, "p", "old", 3).await;
     master.admin.create_topic("T", 1).await;
     let store = &master.broker.state.store;
+
     while store.written_offset() < 2 * store.segment_size() {
         master.admin.produce("T", 0, &"x".repeat(8000), "").await;
     }
@@ -176,6 +177,7 @@ async fn many_offsets_are_only_in_the_log_until_they_are_exported() {
     let first = TestBroker::start().await;
     create_parent(&first.admin, "p", -1).await;
     consume(&first, "p", "read", 1).await;
+
     for n in 0..COUNT {
         first
             .broker
@@ -184,6 +186,7 @@ async fn many_offsets_are_only_in_the_log_until_they_are_exported() {
             .offsets
             .commit("G", &queue(n), 0, 0);
     }
+
     let directory = first.stop().await;
     let config = directory.path().join("store/config");
     let file = || {
@@ -191,12 +194,14 @@ async fn many_offsets_are_only_in_the_log_until_they_are_exported() {
         ConsumerOffsetManager::load_of_two(&config, false, clock).unwrap()
     };
     assert_eq!(file().light_offset_count(), 0);
+
     let export = |config: &mut BrokerConfig| config.export_light_queues = true;
     let second = TestBroker::builder().directory(directory).config(export);
     let second = second.start().await;
     assert!(has_all(&second.broker.state.metadata.offsets));
     let directory = second.stop().await;
     assert!(has_all(&file()));
+
     let queues = directory.path().join("store/consumequeue");
     assert!(queues.join(queue_name("p", "read")).exists());
 }

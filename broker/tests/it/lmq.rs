@@ -136,11 +136,13 @@ async fn offsets_are_kept_as_upstream_does_and_stay_when_the_key_changes() {
     commit(&rig.admin, DEVICE, DEVICE_QUEUE, "0").await;
     commit(&rig.admin, "G", DEVICE_QUEUE, "0").await;
     commit(&rig.admin, "G", "T", "5").await;
+
     let directory = rig.stop().await;
     let text = std::fs::read(directory.path().join("store/config/lmqConsumerOffset.json")).unwrap();
     let file = json::parse(&text).unwrap();
     assert_eq!(file["lmqOffsetTable"]["%LMQ%mqtt%odd@%LMQ%reader"], 3);
     assert_eq!(file["offsetTable"]["T@G"]["0"], 5);
+
     let committed = async |admin: &RecordingClient, group, topic| {
         let fields = [("consumerGroup", group), ("topic", topic), ("queueId", "0")];
         let response = admin.ok(code::QUERY_CONSUMER_OFFSET, &fields).await;
@@ -152,6 +154,7 @@ async fn offsets_are_kept_as_upstream_does_and_stay_when_the_key_changes() {
         .start()
         .await;
     assert_eq!(committed(&rig.admin, "%LMQ%reader", ODD).await, "3");
+
     let offsets = &rig.broker.state.metadata.offsets;
     for group in [DEVICE, "G"] {
         assert_eq!(offsets.query(group, DEVICE_QUEUE, 0), Some(0), "{group}");
@@ -161,6 +164,7 @@ async fn offsets_are_kept_as_upstream_does_and_stay_when_the_key_changes() {
         .start()
         .await;
     assert_eq!(committed(&rig.admin, "G", "T").await, "5");
+
     // Without the keys, a name has no meaning.
     assert_ne!(rig.admin.pull("G", ODD, 0, 0).await.code, 0);
     rig.stop().await;

@@ -75,6 +75,7 @@ async fn consumers_of_one_large_message_share_it() {
         peer.write_all(&frame).await.unwrap();
         peers.push(peer);
     }
+
     let held = &rig.broker.state.suspended_polls;
     eventually("all wait", async || held.len() == CONSUMERS).await;
     produce(&rig, &vec![7; MESSAGE]).await;
@@ -85,6 +86,7 @@ async fn consumers_of_one_large_message_share_it() {
     for peer in &mut peers {
         assert!(bodies(&read_response(peer).await) == [vec![7; MESSAGE]]);
     }
+
     eventually("all is freed", async || responses(&rig).used() == 0).await;
     assert_eq!(responses(&rig).waits(), 0);
     rig.stop().await;
@@ -108,6 +110,7 @@ async fn large_responses_of_one_connection_are_made_as_it_takes_them() {
         assert!(responses(&rig).used() < 2 * MESSAGE);
         got.push(body[0]);
     }
+
     got.sort_unstable();
     assert_eq!(got, Vec::from_iter(0..MESSAGES));
     rig.stop().await;
@@ -165,6 +168,7 @@ async fn administrators_are_served_when_clients_have_taken_all_they_can() {
     let search = request(code::SEARCH_OFFSET_BY_TIMESTAMP, &fields);
     let refused = rig.admin.send(search.clone()).await;
     assert_eq!(refused.code, response_code::SYSTEM_BUSY);
+
     produce(&rig, b"small").await;
     let delete = [("topic", "T")];
     rig.admin.ok(code::DELETE_TOPIC_IN_BROKER, &delete).await;
@@ -260,6 +264,7 @@ async fn tag_expressions_and_attempt_ids_have_a_limit() {
         let refused = rig.admin.send(poll).await;
         assert_eq!(refused.code, response_code::SUBSCRIPTION_PARSE_FAILED);
     }
+
     for (bytes, expected) in [
         (256, response_code::INVALID_PARAMETER),
         (255, response_code::SUCCESS),
@@ -272,6 +277,7 @@ async fn tag_expressions_and_attempt_ids_have_a_limit() {
             assert_eq!(response.await.code, expected);
         }
     }
+
     rig.stop().await;
 }
 

@@ -254,9 +254,11 @@ async fn waiting_pulls_end_as_usual_after_many_others_were_answered() {
         let limit = Duration::from_mins(2);
         runtime::task::spawn(async move { client.invoke(&address, request, limit).await })
     };
+
     client.send("T", "", b"first").await;
     let [woken, expired, closed] =
         [(&client, 1), (&client, 2), (&gone, 3)].map(|(from, queue)| wait(from, queue, 0, 100_000));
+
     // More than the table tolerates before it rebuilds its indexes.
     for offset in 1..=12 {
         let answered = Vec::from_iter((0..100).map(|_| wait(&client, 0, offset, 90_000)));
@@ -266,6 +268,7 @@ async fn waiting_pulls_end_as_usual_after_many_others_were_answered() {
             assert_eq!(bodies(&pull.await.unwrap().unwrap()), ["next"]);
         }
     }
+
     gone.client.disconnect(&gone.address);
     assert!(closed.await.unwrap().is_err());
     waiting(2).await;
@@ -273,6 +276,7 @@ async fn waiting_pulls_end_as_usual_after_many_others_were_answered() {
         .call(harness::send_request("T", 1, 4, "", b"late"))
         .await;
     assert_eq!(bodies(&woken.await.unwrap().unwrap()), ["late"]);
+
     let expired = expired.await.unwrap().unwrap();
     assert_eq!(expired.code, response_code::PULL_NOT_FOUND);
     broker.shutdown().await;
@@ -346,6 +350,7 @@ async fn refusals_carry_upstreams_codes() {
     let client = TestClient::of(&broker);
     client.send("T", "", b"x").await;
     let big = vec![b'x'; 2_049];
+
     for (what, command, code) in [
         (
             "body too long",
@@ -446,6 +451,7 @@ async fn refusals_carry_upstreams_codes() {
         assert_eq!(response.code, code, "{what}: {response:?}");
         assert!(response.remark.is_some(), "{what} has a reason");
     }
+
     assert_eq!(
         client.pull("T", 0, 0, "*", 0).await.code,
         response_code::SUBSCRIPTION_GROUP_NOT_EXIST
@@ -636,6 +642,7 @@ async fn many_sends_at_once_are_each_answered_and_each_stored_once() {
     let broker = start(config(directory.path(), "b", None)).await;
     TestClient::of(&broker).send("T", "", b"first").await;
     let mut senders = tokio::task::JoinSet::new();
+
     for _ in 0..CONNECTIONS {
         let client = TestClient::of(&broker);
         senders.spawn(async move {
@@ -652,6 +659,7 @@ async fn many_sends_at_once_are_each_answered_and_each_stored_once() {
             calls.join_all().await
         });
     }
+
     let mut offsets: Vec<i64> = senders.join_all().await.into_iter().flatten().collect();
     offsets.sort_unstable();
     let expect: Vec<i64> = (1..=i64::try_from(CONNECTIONS * EACH).unwrap()).collect();
@@ -753,6 +761,7 @@ async fn a_name_server_that_comes_back_is_told_everything_again() {
         ..config(directory.path(), "b", Some(&names))
     })
     .await;
+
     names.shutdown().await;
     let sent = TestClient::of(&broker).send("Meanwhile", "", b"x").await;
     assert_eq!(
@@ -760,6 +769,7 @@ async fn a_name_server_that_comes_back_is_told_everything_again() {
         response_code::SUCCESS,
         "sends need no name server"
     );
+
     eventually("not ready without a name server", async || {
         broker.ready().is_err()
     })
@@ -770,6 +780,7 @@ async fn a_name_server_that_comes_back_is_told_everything_again() {
     })
     .await
     .unwrap();
+
     eventually("ready again", async || broker.ready().is_ok()).await;
     let route = RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC)
         .with_ext("topic", "Meanwhile");
@@ -778,6 +789,7 @@ async fn a_name_server_that_comes_back_is_told_everything_again() {
         .await
         .unwrap();
     assert_eq!(response.code, response_code::SUCCESS);
+
     broker.shutdown().await;
     names.shutdown().await;
 }
@@ -798,6 +810,7 @@ async fn what_keeps_a_broker_from_starting_is_one_clear_line() {
         error.to_string(),
         format!("cannot listen on 127.0.0.1:{port}")
     );
+
     let locked = config(directory.path(), "b", None);
     let error = Broker::start(BrokerSettings::new(locked).unwrap())
         .await
@@ -806,6 +819,7 @@ async fn what_keeps_a_broker_from_starting_is_one_clear_line() {
         error.to_string().contains("in use by another process"),
         "{error}"
     );
+
     std::fs::write(directory.path().join("file"), "").unwrap();
     let nowhere = config(directory.path(), "file", None);
     let error = Broker::start(BrokerSettings::new(nowhere).unwrap())
@@ -856,12 +870,14 @@ async fn what_has_left_memory_is_read_from_disk() {
             response_code::SUCCESS
         );
     }
+
     assert!(
         broker.state.store.written_offset() > 2 * (1 << 20),
         "twice the tail ring, so the first records are on disk only"
     );
     let mut offset = 0;
     let mut seen = 0;
+
     while seen < MESSAGES {
         let pulled = client.pull("T", 0, offset, "*", 0).await;
         assert_eq!(pulled.code, response_code::SUCCESS, "{:?}", pulled.remark);
@@ -875,6 +891,7 @@ async fn what_has_left_memory_is_read_from_disk() {
         }
         offset = ext(&pulled, "nextBeginOffset").parse().unwrap();
     }
+
     broker.shutdown().await;
 }
 
@@ -887,6 +904,7 @@ async fn ten_thousand_pulls_wait_and_each_is_answered_once() {
     let client = TestClient::of(&broker);
     client.send("T", "", b"first").await;
     let mut pulls = tokio::task::JoinSet::new();
+
     for _ in 0..CONNECTIONS {
         let connection = Arc::new(TestClient::of(&broker));
         for n in 0..EACH {
@@ -900,6 +918,7 @@ async fn ten_thousand_pulls_wait_and_each_is_answered_once() {
             });
         }
     }
+
     eventually("all wait", async || {
         broker.state.suspended_polls.len() == CONNECTIONS * EACH
     })
@@ -910,6 +929,7 @@ async fn ten_thousand_pulls_wait_and_each_is_answered_once() {
             .await;
         assert_eq!(sent.code, response_code::SUCCESS);
     }
+
     let codes = pulls.join_all().await;
     assert_eq!(codes, vec![response_code::SUCCESS; CONNECTIONS * EACH]);
     assert!(broker.state.suspended_polls.is_empty());
@@ -924,6 +944,7 @@ async fn probes_say_why_a_broker_is_not_ready() {
         alone.ready().unwrap_err().to_string(),
         "namesrvAddr is empty, so no client can find this broker"
     );
+
     alone.shutdown().await;
     assert!(alone.ready().is_err());
     let nobody = std::net::TcpListener::bind("127.0.0.1:0")
@@ -937,6 +958,7 @@ async fn probes_say_why_a_broker_is_not_ready() {
     let lost = Broker::start(BrokerSettings::new(lost).unwrap())
         .await
         .unwrap();
+
     eventually("the reason is known", async || {
         lost.ready()
             .unwrap_err()
@@ -984,6 +1006,7 @@ async fn a_name_in_broker_ip1_is_announced_and_ids_carry_its_address() {
         broker.state.node.ha_address().split(':').next(),
         Some("localhost")
     );
+
     let id = MessageId::parse(ext(&sent, "msgId")).unwrap();
     assert_eq!(id.host, broker.state.node.listen_address());
     let brokers = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
@@ -1021,6 +1044,7 @@ async fn everything_works_over_ipv6_and_ipv4_clients_keep_their_form() {
         broker.state.node.address(),
         SocketAddr::new(own, port).to_string()
     );
+
     for from in [own, "127.0.0.1".parse().unwrap()] {
         let client = TestClient::at(SocketAddr::new(from, port), SerializeType::Json);
         let sent = client.send("T", "", b"x").await;
@@ -1034,6 +1058,7 @@ async fn everything_works_over_ipv6_and_ipv4_clients_keep_their_form() {
         assert_eq!(found.born_host.ip(), from);
         assert_eq!(found.store_host, broker.state.node.store_host());
     }
+
     broker.shutdown().await;
     names.shutdown().await;
 }
@@ -1051,12 +1076,14 @@ async fn order_topics_follow_the_name_servers_table() {
         .await
         .unwrap();
     assert_eq!(stored.code, response_code::SUCCESS);
+
     let broker = start(BrokerConfig {
         force_register: false,
         ..config(directory.path(), "b", Some(&names))
     })
     .await;
     TestClient::of(&broker).send("Ordered", "", b"x").await;
+
     eventually("the flag is set", async || {
         broker
             .state
@@ -1066,6 +1093,7 @@ async fn order_topics_follow_the_name_servers_table() {
             .is_some_and(|t| t.config.order)
     })
     .await;
+
     broker.state.update_config(|c| c.broker_permission = 4);
     let refused = TestClient::of(&broker).send("Ordered", "", b"x").await;
     assert_eq!(
@@ -1073,6 +1101,7 @@ async fn order_topics_follow_the_name_servers_table() {
         response_code::NO_PERMISSION,
         "an ordered topic of a broker that may not be written to"
     );
+
     broker.shutdown().await;
     names.shutdown().await;
 }
@@ -1090,6 +1119,7 @@ async fn what_an_answer_says_is_there_the_name_server_knows() {
             RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC).with_ext("topic", topic);
         asking.invoke(&address, route, TIMEOUT).await.unwrap().code
     };
+
     for n in 0..20 {
         let topic = format!("Sent{n}");
         assert_eq!(
@@ -1097,6 +1127,7 @@ async fn what_an_answer_says_is_there_the_name_server_knows() {
             response_code::SUCCESS
         );
         assert_eq!(found(&topic).await, response_code::SUCCESS, "{topic}");
+
         let topic = format!("Made{n}");
         let make = RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC)
             .with_ext("topic", topic.as_str())
@@ -1109,6 +1140,7 @@ async fn what_an_answer_says_is_there_the_name_server_knows() {
             .with_ext("order", "false");
         assert_eq!(client.call(make).await.code, response_code::SUCCESS);
         assert_eq!(found(&topic).await, response_code::SUCCESS, "{topic}");
+
         let group = format!("group{n}");
         let heartbeat = HeartbeatData {
             client_id: "c1".to_owned(),
@@ -1130,6 +1162,7 @@ async fn what_an_answer_says_is_there_the_name_server_knows() {
             "{group}"
         );
     }
+
     broker.shutdown().await;
     names.shutdown().await;
 }
@@ -1158,6 +1191,7 @@ async fn probes_and_metrics_are_served_over_http() {
     .await;
     eventually("registered", async || broker.ready().is_ok()).await;
     TestClient::of(&broker).send("T", "", b"x").await;
+
     for path in ["/livez", "/readyz", "/startupz"] {
         let response = get(port, path).await;
         assert!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
@@ -1171,6 +1205,7 @@ async fn probes_and_metrics_are_served_over_http() {
     ] {
         assert_eq!(metric(&metrics, name, &[]), Some(1.0), "{metrics}");
     }
+
     assert!(metrics.ends_with("\n# EOF\n"), "{metrics}");
     names.shutdown().await;
     eventually("not ready", async || broker.ready().is_err()).await;
@@ -1196,6 +1231,7 @@ async fn a_synchronous_master_without_a_slave_says_so() {
     let sent = client.send("T", "", b"stored").await;
     assert_eq!(sent.code, response_code::SLAVE_NOT_AVAILABLE);
     assert_eq!(ext(&sent, "queueOffset"), "0");
+
     let hurried = client
         .send("T", &properties(&[("WAIT", "false")]), b"too")
         .await;

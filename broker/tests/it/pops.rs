@@ -64,6 +64,7 @@ fn messages_of(
         );
         return Vec::new();
     }
+
     let field = |name| response.ext(name).unwrap();
     let starts = lists(field("startOffsetInfo"));
     let offsets = lists(field("msgOffsetInfo"));
@@ -71,6 +72,7 @@ fn messages_of(
         .ext("orderCountInfo")
         .map(lists)
         .unwrap_or_default();
+
     records(&response.body)
         .map(|record| {
             let record = record.unwrap();
@@ -80,6 +82,7 @@ fn messages_of(
             };
             let queue = queue.to_string();
             let offset = offset.to_string();
+
             let handle = property(&record, "POP_CK").unwrap_or_else(|| {
                 let of_queue = ("0".to_owned(), queue.clone());
                 assert!(offsets[&of_queue].split(',').any(|at| at == offset));
@@ -89,6 +92,7 @@ fn messages_of(
                 let revive = field("reviveQid");
                 format!("{start} {time} {invisible} {revive} 0 broker-a {queue} {offset}")
             });
+
             let topic = light_queue.map_or_else(|| record.topic_str().into_owned(), str::to_owned);
             let is_retry = handle.split(' ').nth(4) == Some("1");
             let key = ("0".to_owned(), format!("qo{queue}%{offset}"));
@@ -242,6 +246,7 @@ async fn a_popped_message_is_unread_until_it_is_acknowledged() {
     let one = serde_json::json!([{"group": "G", "messages": 1, "online": false}]);
     let first = pop(&rig.admin, "G", "32", LONG).await;
     acknowledge(&rig.admin, "G", &first[0]).await;
+
     assert_eq!(unread().await, one);
     // Now it is in the retry topic of this group and topic.
     clock.set_forward(MINUTE);
@@ -251,6 +256,7 @@ async fn a_popped_message_is_unread_until_it_is_acknowledged() {
     })
     .await;
     assert_eq!(unread().await, one);
+
     let again = pop(&rig.admin, "G", "32", LONG).await;
     assert_eq!(unread().await, one);
     acknowledge(&rig.admin, "G", &again[0]).await;
@@ -274,6 +280,7 @@ async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() 
     let slave = start_broker(config(1, BrokerRole::Slave)).await;
     let asked = RecordingClient::of(&master);
     let other = RecordingClient::of(&slave);
+
     asked.create_topic("T", 1).await;
     asked.create_group("G").await;
     asked.produce("T", 0, "a", "").await;
@@ -287,6 +294,7 @@ async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() 
     acknowledged.await.expect("nobody knows the master");
     let offsets = &master.state.metadata.offsets;
     assert_eq!(offsets.query("G", "T", 0), Some(1));
+
     slave.shutdown().await;
     master.shutdown().await;
 }
@@ -361,6 +369,7 @@ async fn leases_survive_a_restart() {
         .clock(Arc::clone(&clock))
         .start()
         .await;
+
     // The consumer goes on with what it has, and nobody gets it a second time.
     acknowledge(&rig.admin, "G", &first[1]).await;
     assert_eq!(bodies(&pop(&rig.admin, "G", "32", LONG).await), ["3"]);
@@ -384,12 +393,14 @@ async fn a_message_that_fails_too_often_is_a_dead_letter() {
         .with_body(code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, group)
         .await;
     assert_eq!(changed.code, response_code::SUCCESS);
+
     rig.admin.produce("T", 0, "bad", "TAGS\u{1}a\u{2}").await;
     for times in 0..=2 {
         let found = pop(&rig.admin, "G", "32", LONG).await;
         assert_eq!((bodies(&found), found[0].times), (vec!["bad"], times));
         clock.set_forward(MINUTE);
     }
+
     let body = rig.admin.until_pulled("H", "%DLQ%G", 0, 0).await;
     let record = records(&body).next().unwrap().unwrap();
     assert_eq!(property(&record, "RETRY_TOPIC").as_deref(), Some("T"));
@@ -407,6 +418,7 @@ async fn a_lease_gets_longer_or_ends_at_once_and_only_the_new_handle_counts() {
         rig.admin.produce("T", 0, body, "").await;
     }
     let found = pop(&rig.admin, "G", "32", LONG).await;
+
     let extended = async |message: &PoppedMessage, time: &str| {
         let mut fields = change("G", message).to_vec();
         fields.push(("invisibleTime", time));
@@ -426,6 +438,7 @@ async fn a_lease_gets_longer_or_ends_at_once_and_only_the_new_handle_counts() {
         }
     };
     let longer = extended(&found[0], "600000").await;
+
     extended(&found[1], "0").await;
     assert_eq!(bodies(&pop(&rig.admin, "G", "32", LONG).await), ["b"]);
     acknowledge(&rig.admin, "G", &found[0]).await;
@@ -434,6 +447,7 @@ async fn a_lease_gets_longer_or_ends_at_once_and_only_the_new_handle_counts() {
         "0",
         "the old handle is void"
     );
+
     acknowledge(&rig.admin, "G", &longer).await;
     eventually("both are done", async || {
         rig.broker.state.metadata.offsets.query("G", "T", 0) == Some(2)
@@ -451,6 +465,7 @@ async fn messages_of_one_pop_are_acknowledged_together_in_one_record() {
     }
     let found = pop(&rig.admin, "G", "32", LONG).await;
     assert_eq!(found.len(), 32);
+
     let time = found[0].handle.split(' ').nth(1).unwrap();
     let records = || rig.broker.state.store.max_offset(LEASE_TOPIC, 0);
     let before = records();
@@ -459,6 +474,7 @@ async fn messages_of_one_pop_are_acknowledged_together_in_one_record() {
             r#"{{"acks":[{{"b":"{bits}","c":"G","it":60000,"pt":{time},"q":0,"r":"0","rq":0,"so":0,"t":"T"}}],"brokerName":"broker-a"}}"#
         )
     };
+
     // All but the last message.
     let response = rig
         .admin
@@ -499,23 +515,27 @@ async fn an_ordered_group_gets_the_next_messages_when_the_last_are_done() {
     assert_eq!(bodies(&first), ["0", "1"]);
     assert!(first[0].handle.contains(" 999 "), "{}", first[0].handle);
     assert!(pop("b", "0").await.is_empty());
+
     // The consumer repeats its attempt, because it did not get the response.
     let again = pop("a", LONG).await;
     assert_eq!((bodies(&again), again[0].times), (vec!["0", "1"], 0));
     acknowledge(&rig.admin, "G", &first[1]).await;
     acknowledge(&rig.admin, "G", &again[1]).await;
     assert!(pop("b", "0").await.is_empty(), "the first is not done");
+
     clock.set_forward(MINUTE);
     let late = response("c", LONG).await;
     let counts = lists(late.ext("orderCountInfo").unwrap());
     assert_eq!(counts[&("0".into(), "0".into())], "0", "that of the queue");
     let late = messages("G", &late);
+
     // The batch is filled with a message that was never handed out.
     let seen: Vec<_> = late.iter().map(|m| (&*m.body, m.times)).collect();
     assert_eq!(seen, [("0", 1), ("2", 0)]);
     acknowledge(&rig.admin, "G", &late[0]).await;
     assert!(pop("d", "0").await.is_empty(), "it is on lease, too");
     assert_eq!(committed(&rig, "G", "0").await, "2");
+
     acknowledge(&rig.admin, "G", &late[1]).await;
     assert_eq!(bodies(&pop("d", LONG).await), ["3"]);
     rig.stop().await;
@@ -529,6 +549,7 @@ async fn many_consumers_share_a_topic_and_none_gets_what_another_has() {
     let rig = rig(&clock).await;
     let mut consumers = tokio::task::JoinSet::new();
     let left = Arc::new(AtomicU64::new(MESSAGES as u64));
+
     for _ in 0..CONSUMERS {
         let client = rig.client();
         let left = Arc::clone(&left);
@@ -545,11 +566,13 @@ async fn many_consumers_share_a_topic_and_none_gets_what_another_has() {
             all
         });
     }
+
     for n in 0..MESSAGES {
         rig.admin
             .produce("T", (n % 2) as i32, &n.to_string(), "")
             .await;
     }
+
     let mut all: Vec<usize> = Vec::new();
     while let Some(found) = consumers.join_next().await {
         all.extend(
@@ -559,6 +582,7 @@ async fn many_consumers_share_a_topic_and_none_gets_what_another_has() {
                 .map(|body| body.parse::<usize>().unwrap()),
         );
     }
+
     all.sort_unstable();
     assert_eq!(all, (0..MESSAGES).collect::<Vec<_>>());
     rig.stop().await;
@@ -572,6 +596,7 @@ async fn a_reset_moves_a_group_that_pops_and_takes_its_leases() {
         rig.admin.produce("T", 0, &n.to_string(), "").await;
     }
     let old = pop(&rig.admin, "G", "3", LONG).await;
+
     let fields = [
         ("topic", "T"),
         ("group", "G"),
@@ -583,9 +608,11 @@ async fn a_reset_moves_a_group_that_pops_and_takes_its_leases() {
     rig.admin
         .ok(code::INVOKE_BROKER_TO_RESET_OFFSET, &fields)
         .await;
+
     assert_eq!(bodies(&pop(&rig.admin, "G", "2", LONG).await), ["1", "2"]);
     acknowledge(&rig.admin, "G", &old[1]).await;
     assert_eq!(committed(&rig, "G", "0").await, "1");
+
     // Nobody has popped since the next reset when the broker stops.
     let fields = [
         fields[0],
@@ -598,6 +625,7 @@ async fn a_reset_moves_a_group_that_pops_and_takes_its_leases() {
     rig.admin
         .ok(code::INVOKE_BROKER_TO_RESET_OFFSET, &fields)
         .await;
+
     let directory = rig.stop().await;
     let rig = TestBroker::builder()
         .directory(directory)
@@ -628,6 +656,7 @@ async fn what_cannot_be_served_is_refused_with_the_code_of_upstream() {
             response.remark
         );
     }
+
     let found = pop(&rig.admin, "G", "1", LONG).await.remove(0);
     for (handle, topic, offset, expected) in [
         ("garbage", "T", "0", 1),
@@ -649,6 +678,7 @@ async fn what_cannot_be_served_is_refused_with_the_code_of_upstream() {
             .await;
         assert_eq!(response.code, expected, "{handle} {topic} {offset}");
     }
+
     assert_eq!(committed(&rig, "G", "0").await, "0");
     rig.stop().await;
 }
@@ -665,6 +695,7 @@ async fn consumers_can_ask_before_they_pop() {
     let notification = asked(code::NOTIFICATION, &[("pollTime", LONG), ("bornTime", "0")]);
     let waiting = rig.client();
     let woken = waiting.send(notification.clone());
+
     let later = async {
         let held = &rig.broker.state.suspended_polls;
         eventually("the request waits", async || {
@@ -677,18 +708,21 @@ async fn consumers_can_ask_before_they_pop() {
     };
     let (response, ()) = tokio::join!(woken, later);
     assert_eq!(response.ext("hasMsg"), Some("true"));
+
     let peek = asked(code::PEEK_MESSAGE, &[("maxMsgNums", "2")]);
     for _ in 0..2 {
         let response = rig.admin.send(peek.clone()).await;
         assert_eq!((response.code, records(&response.body).count()), (0, 1));
     }
     assert_eq!(pop(&rig.admin, "G", "1", LONG).await.len(), 1);
+
     let none = asked(code::NOTIFICATION, &[("pollTime", "1"), ("bornTime", "0")]);
     assert_eq!(rig.admin.send(none).await.ext("hasMsg"), Some("false"));
     assert_eq!(
         rig.admin.send(peek).await.code,
         response_code::PULL_NOT_FOUND
     );
+
     rig.admin.produce("T", 0, "y", "TAGS\u{1}A\u{2}").await;
     for (tag, expected) in [("A", "true"), ("B", "false")] {
         let more = [
@@ -700,6 +734,7 @@ async fn consumers_can_ask_before_they_pop() {
         let response = rig.admin.send(asked(code::NOTIFICATION, &more)).await;
         assert_eq!(response.ext("hasMsg"), Some(expected), "{tag}");
     }
+
     rig.stop().await;
 }
 
@@ -863,6 +898,7 @@ async fn the_broker_says_who_pops() {
         String::from_utf8(response.body.to_vec()).unwrap()
     };
     assert!(assigned("T").await.contains(r#""queueId":1"#));
+
     let mode = |topic: &str, mode: &str| {
         format!(r#"{{"consumerGroup":"G","mode":"{mode}","popShareQueueNum":0,"topic":"{topic}"}}"#)
     };
@@ -878,6 +914,7 @@ async fn the_broker_says_who_pops() {
             .await;
         assert_eq!(set.code, expected, "{topic} {word}");
     }
+
     let expected = r#"{"messageQueueAssignments":[{"messageQueue":{"topic":"T","brokerName":"broker-a","queueId":-1},"mode":"POP"}]}"#;
     assert_eq!(assigned("T").await, expected);
     assert!(assigned("%RETRY%G").await.contains(r#""mode":"PULL""#));
@@ -1010,11 +1047,13 @@ async fn a_retry_for_pulls_of_an_unknown_topic_becomes_a_dead_letter_when_the_gr
         client.create_topic(topic, 1).await;
     }
     client.create_group("G").await;
+
     for topic in ["unknown", "other", "T"] {
         let properties =
             format!("RETRY_TOPIC\u{1}{topic}\u{2}INNER_MULTI_DISPATCH\u{1}%LMQ%a\u{2}");
         client.produce("%RETRY%G", 0, topic, &properties).await;
     }
+
     let popped = eventually("the retry of T", async || {
         let popped = pop(&client, "G", "1", LONG).await;
         (!popped.is_empty()).then_some(popped)
@@ -1138,6 +1177,7 @@ async fn an_acknowledgement_wakes_the_ordered_pop_that_waits_for_its_queue() {
         let client = rig.client();
         tokio::spawn(async move { messages("G", &client.send(request).await) })
     };
+
     let held = &rig.broker.state.suspended_polls;
     let first = ordered("0").await.unwrap();
     let other_queue = ordered("1");
@@ -1146,6 +1186,7 @@ async fn an_acknowledgement_wakes_the_ordered_pop_that_waits_for_its_queue() {
     eventually("two polls", async || held.waiting_pops("G", "T", 0) == 1).await;
     acknowledge(&rig.admin, "G", &first[0]).await;
     assert_eq!(bodies(&same_queue.await.unwrap()), ["b"]);
+
     other_queue.abort();
     rig.stop().await;
 }
@@ -1166,6 +1207,7 @@ async fn a_deleted_group_leaves_neither_retries_nor_offsets_on_disk() {
         .metadata
         .offsets
         .persist(&state.metadata.config_writer);
+
     let fields = [("groupName", "G"), ("cleanOffset", "true")];
     rig.admin.ok(code::DELETE_SUBSCRIPTIONGROUP, &fields).await;
     state.metadata.config_writer.flush();
@@ -1183,6 +1225,7 @@ async fn a_deleted_group_leaves_neither_retries_nor_offsets_on_disk() {
 async fn groups_whose_retry_topics_would_have_one_name_get_only_their_own_retries() {
     let clock = Arc::new(AdjustableClock::default());
     let mut rig = rig(&clock).await;
+
     // The second and third pair come when the name is taken.
     let pairs = [("G_a", "T"), ("G", "a_T"), ("G_a", "T")];
     for (number, (group, topic)) in pairs.into_iter().enumerate() {
@@ -1199,12 +1242,14 @@ async fn groups_whose_retry_topics_would_have_one_name_get_only_their_own_retrie
         let store = &rig.broker.state.store;
         eventually(stored, async || store.max_offset(stored, 0) > 0).await;
     }
+
     let directory = rig.stop().await;
     rig = TestBroker::builder()
         .directory(directory)
         .clock(clock)
         .start()
         .await;
+
     for (group, topic, expected) in [("G", "a_T", &["1"][..]), ("G_a", "T", &["0", "2"])] {
         let mut again = Vec::new();
         while again.len() < expected.len() {
@@ -1213,5 +1258,6 @@ async fn groups_whose_retry_topics_would_have_one_name_get_only_their_own_retrie
         }
         assert_eq!(bodies(&again), expected);
     }
+
     rig.stop().await;
 }

@@ -139,6 +139,7 @@ async fn set_quota(
         group.attributes = admin::attribute_patch(&group.attributes, &after);
         return admin.create_subscription_group(at, &group).await;
     }
+
     let Some(mut topic) = admin.topic_config(at, name).await? else {
         let update = UserInfo {
             quota: Some(quota),
@@ -147,6 +148,7 @@ async fn set_quota(
         return admin.update_user(at, &update).await;
     };
     let before = topic.attributes.clone();
+
     quota.write_attributes(&mut topic.attributes);
     let changes = admin::attribute_changes(&before, &topic.attributes);
     admin.change_topic(at, &topic, changes.as_deref()).await
@@ -314,6 +316,7 @@ async fn only_oneway_sends_outlast_their_connection() {
     for length in [1, 2] {
         assert_eq!(noisy.call(send("T", length)).await.code, SUCCESS);
     }
+
     let connection = noisy.client.connection(&noisy.address).await.unwrap();
     let mut abandoned = Box::pin(connection.invoke(send("T", 3), harness::TIMEOUT));
     assert!(futures::poll!(&mut abandoned).is_pending());
@@ -321,6 +324,7 @@ async fn only_oneway_sends_outlast_their_connection() {
         connection.oneway(send("T", length));
     }
     assert_eq!(noisy.call(send("U", 1)).await.code, SUCCESS);
+
     noisy.client.disconnect(&noisy.address);
     rig.until_in_use(Connections, 0.0).await;
     assert_eq!(rig.stored("T"), 2);
@@ -338,6 +342,7 @@ async fn limited_grpc_sends_keep_their_order_and_a_cancelled_one_is_not_stored()
     for length in [1, 2] {
         assert_eq!(send(length).await, grpc_code::OK);
     }
+
     let charged = async |count| {
         let is_charged = async || rig.metric("charged_total", MessagesIn) == count;
         eventually("the send waits", is_charged).await;
@@ -367,11 +372,13 @@ async fn concurrent_grpc_sends_are_refused_after_the_longest_wait() {
     let begun = Instant::now();
     let codes = join_all((1..=30).map(|length| grpc_send_to(&grpc, "T", 1, length))).await;
     assert!(begun.elapsed() < Duration::from_millis(2_200));
+
     let acknowledged = codes
         .iter()
         .take_while(|code| **code == grpc_code::OK)
         .count();
     assert!((9..=10).contains(&acknowledged), "{codes:?}");
+
     let refused = &codes[acknowledged..];
     assert!(
         refused
@@ -441,6 +448,7 @@ async fn oneway_sends_that_find_no_room_slow_their_connection_and_none_is_lost()
         rig.limit(topic, &[(MessagesIn, 10)]).await;
         assert_eq!(client.call(batch(topic, 25)).await.code, SUCCESS);
     }
+
     let lengths = [LARGE, LARGE, LARGE, LARGE, LARGE, 1, LARGE, 2];
     for length in lengths {
         let oneway = noisy.client.oneway(&noisy.address, send("T", length));
@@ -448,6 +456,7 @@ async fn oneway_sends_that_find_no_room_slow_their_connection_and_none_is_lost()
     }
     let pool = &rig.broker.state.pools.throttled_oneway_sends;
     eventually("a full pool", async || pool.try_reserve(LARGE).is_none()).await;
+
     // This one is charged before it finds no room.
     let oneway = quiet.client.oneway(&quiet.address, send("U", LARGE));
     oneway.await.unwrap();
@@ -458,6 +467,7 @@ async fn oneway_sends_that_find_no_room_slow_their_connection_and_none_is_lost()
     let entries = rig.broker.state.store.query_consume_queue("T", 0, 25, 8);
     let is_large = Vec::from_iter(entries.unwrap().iter().map(|(_, size, _)| *size > 1_000));
     assert_eq!(is_large, lengths.map(|length| length == LARGE));
+
     let metrics = rig.broker.metrics();
     let charged = |name| metric(&metrics, "rocketmq_quota_charged_total", &[name]);
     assert_eq!(
@@ -578,12 +588,14 @@ async fn waiting_polls_of_both_protocols_count_until_they_are_answered() {
         assert_eq!(refused.unwrap_err(), grpc_code::TOO_MANY_REQUESTS);
         assert_eq!(noisy.call(send("T", 1)).await.code, SUCCESS);
     };
+
     let waiting = (
         noisy.call(pull(0, LONG_POLL_MS)),
         grpc.receive(poll("g2", "T")),
     );
     let (pulled, received, ()) = tokio::join!(waiting.0, waiting.1, others);
     assert_eq!((pulled.code, received.unwrap().len()), (SUCCESS, 1));
+
     rig.until_in_use(WaitingPolls, 0.0).await;
     rig.broker.shutdown().await;
 }
@@ -681,12 +693,14 @@ async fn quotas_hold_on_a_slave_after_a_restart_and_after_a_failover() {
     set_quota(&root, "noisy", &[(BytesIn, 1)]).await.unwrap();
     set_quota(&root, "T", &[(BytesOut, 1)]).await.unwrap();
     set_quota(&root, "g", &[(Connections, 9)]).await.unwrap();
+
     // Each of these messages is worth hours of the quota.
     let limits_sends = async |broker: &Broker| {
         let noisy = client(broker, "noisy", PASSWORD);
         assert_eq!(noisy.call(send("T", 10_000)).await.code, SUCCESS);
         assert_eq!(noisy.call(send("T", 10_000)).await.code, SYSTEM_BUSY);
     };
+
     let limits_pulls = async |broker: &Broker| {
         let quiet = client(broker, "quiet", PASSWORD);
         assert_eq!(quiet.call(pull(0, 0)).await.code, SUCCESS);
@@ -695,6 +709,7 @@ async fn quotas_hold_on_a_slave_after_a_restart_and_after_a_failover() {
         let in_use = metric(&broker.metrics(), "rocketmq_quota_in_use", &["name=\"g\""]);
         assert_eq!(in_use, Some(1.0));
     };
+
     limits_sends(&first).await;
     limits_pulls(&first).await;
     let second = start_broker(BrokerConfig {
@@ -711,6 +726,7 @@ async fn quotas_hold_on_a_slave_after_a_restart_and_after_a_failover() {
     limits_pulls(&second).await;
     second.shutdown().await;
     first.shutdown().await;
+
     for store in ["master", "slave1"] {
         let broker = start_broker(secured(config(&dir.join(store)))).await;
         limits_sends(&broker).await;

@@ -111,6 +111,7 @@ impl Layout {
                 "enableDLegerCommitLog=true\ndLegerGroup=broker-a\ndLegerPeers={DLEDGER_PEERS}\ndLegerSelfId=n{n}"
             )
         };
+
         match self {
             Self::SingleMaster => vec![String::new()],
             Self::FixedRoles => vec![
@@ -182,6 +183,7 @@ impl RunningGroup {
             let started = Broker::start_with_clock(settings, clock.clone());
             brokers.push(started.await.unwrap());
         }
+
         let master = eventually("a master accepts messages", async || {
             let master = brokers.iter().position(|b| b.state.node.is_master())?;
             let probe = send_request("Probes", 0, 1, "", b"probe");
@@ -192,6 +194,7 @@ impl RunningGroup {
         let master = brokers.remove(master);
         let client = signed(&master, "root");
         let address = master.state.node.listen_address().to_string();
+
         brokers.push(master);
         Self {
             admin: admin_client_on(client.remoting.clone(), names.address().to_string()),

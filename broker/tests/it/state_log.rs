@@ -266,6 +266,7 @@ async fn clients_can_neither_read_nor_change_the_state_topic() {
     let records = appended();
     let pulled = broker.admin.pull("G", STATE_TOPIC, 0, 0).await;
     assert_eq!(pulled.code, response_code::TOPIC_NOT_EXIST);
+
     let send = harness::send_request(STATE_TOPIC, 0, 1, "", b"m");
     assert_eq!(
         broker.admin.send(send).await.code,
@@ -275,6 +276,7 @@ async fn clients_can_neither_read_nor_change_the_state_topic() {
         let response = broker.admin.call(request, &[("topic", STATE_TOPIC)]).await;
         assert_ne!(response.code, response_code::SUCCESS);
     }
+
     broker.admin.ok(code::CLEAN_UNUSED_TOPIC, &[]).await;
     assert_eq!(appended(), records);
     broker.stop().await;
@@ -419,6 +421,7 @@ async fn the_log_replaces_an_older_file_of_topics_but_not_one_that_was_edited() 
             .filter(|text| text.contains("\"T\""))
     })
     .await;
+
     first.admin.create_topic("T", 3).await;
     let mut directory = first.stop().await;
     let edited = older.replace("\"readQueueNums\": 1,", "\"readQueueNums\": 2,");
@@ -489,6 +492,7 @@ async fn a_message_of_a_delay_level_outlives_its_file_and_is_not_early() {
     client.create_topic("T", 1).await;
     client.produce("T", 0, "late", "DELAY\u{1}18\u{2}").await;
     let filler = "x".repeat(60_000);
+
     while store.written_offset() < 2 * store.segment_size() {
         client.produce("filler", 0, &filler, "").await;
     }
@@ -504,6 +508,7 @@ async fn a_message_of_a_delay_level_outlives_its_file_and_is_not_early() {
     eventually("the other one", async || end(&broker.broker) > 0).await;
     clock.set_forward(Duration::from_hours(3));
     eventually("it is due", async || end(&broker.broker) == 2).await;
+
     let bodies = TestClient::of(&broker.broker).bodies(0).await;
     assert_eq!(bodies, ["early", "late"]);
     broker.stop().await;

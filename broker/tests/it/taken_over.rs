@@ -129,6 +129,7 @@ async fn a_running_consumer_gets_what_came_after_the_log_was_lost() {
     broker.shutdown().await;
     let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);
+
     for body in [b"c", b"d", b"e"] {
         send(&client, "", body).await;
     }
@@ -140,6 +141,7 @@ async fn a_running_consumer_gets_what_came_after_the_log_was_lost() {
         assert_eq!(response.code, response_code::PULL_OFFSET_MOVED);
         response.ext("nextBeginOffset").map(str::to_owned)
     };
+
     let subscription = "4";
     let with_commit = "5";
     assert_eq!(next(with_commit, "100").await.as_deref(), Some("2"));
@@ -158,6 +160,7 @@ async fn offsets_beyond_shorter_queues_go_on_at_their_end() {
     send(&client, "", b"plain").await;
     send(&client, "DELAY\u{1}1\u{2}", b"delayed").await;
     assert_eq!(body_at(&client, 1).await, b"delayed");
+
     broker.shutdown().await;
     write_config(
         directory.path(),
@@ -169,6 +172,7 @@ async fn offsets_beyond_shorter_queues_go_on_at_their_end() {
     let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);
     assert_eq!(committed(&client, "T").await.as_deref(), Some("2"));
+
     send(&client, "DELAY\u{1}1\u{2}", b"next").await;
     // Messages that were delivered before are not delivered again.
     assert_eq!(body_at(&client, 2).await, b"next");

@@ -165,6 +165,7 @@ impl TenantBroker {
             ..small_config(&directory.path().join("store"))
         };
         change(&mut config);
+
         let neighbours_topics = [&[NEIGHBOURS_TOPIC][..], topics].concat();
         let tenants = [
             (
@@ -174,6 +175,7 @@ impl TenantBroker {
             ),
             (NEIGHBOUR, &neighbours_topics, NEIGHBOURS_GROUPS),
         ];
+
         match kind {
             AccessControl::Accounts => {
                 let mut text = format!(
@@ -196,6 +198,7 @@ impl TenantBroker {
                 config.init_authentication_user = RedactedString(first);
             }
         }
+
         let broker = start_broker(config).await;
         if let AccessControl::Users = kind {
             let client = accounts::client(&broker, ADMINISTRATOR, PASSWORD);
@@ -214,6 +217,7 @@ impl TenantBroker {
                 admin.grant(&at, &users::acl(user, &entries)).await.unwrap();
             }
         }
+
         let mut rig = Self {
             owner: SigningClient::new(&broker, OWNER),
             administrator: SigningClient::new(&broker, ADMINISTRATOR),
@@ -238,6 +242,7 @@ impl TenantBroker {
             .join("SECRET-client", "SECRET-group", "SECRET-topic")
             .await;
         let send = |properties: &str| send_request(TOPIC, 0, 1, properties, SECRET.as_bytes());
+
         for _ in 0..2 {
             owner
                 .ok(send(
@@ -245,6 +250,7 @@ impl TenantBroker {
                 ))
                 .await;
         }
+
         // The group has read this retry. Otherwise the broker would move it in the background.
         owner.join(CLIENT, GROUP, TOPIC).await;
         let retry = send_request(PULL_RETRIES, 0, 1, "", SECRET.as_bytes());
@@ -260,6 +266,7 @@ impl TenantBroker {
             state.metadata.offsets.query(GROUP, TOPIC, 0) == Some(1)
         })
         .await;
+
         // The retry, and the second message.
         let both = pop(GROUP, TOPIC, "3600000").with_ext("maxMsgNums", "2");
         let popped = owner.ok(both).await;
@@ -302,12 +309,14 @@ impl TenantBroker {
         let mut add = |name: &str, value: &dyn std::fmt::Debug| {
             all.insert(name.to_owned(), format!("{value:?}"));
         };
+
         for name in OWNERS_TOPICS {
             let config = metadata.topics.get(name).map(|topic| topic.config.clone());
             let offsets = [GROUP, NEIGHBOURS_GROUPS[0], NEIGHBOURS_GROUPS[1]]
                 .map(|group| metadata.offsets.position(group, name, 0));
             add(name, &(config, state.store.max_offset(name, 0), offsets));
         }
+
         add("copies", &self.owners_records().len());
         add("group", &metadata.groups.find(GROUP));
         add("offsets", &metadata.offsets.topics_of_group(GROUP));
@@ -323,6 +332,7 @@ impl TenantBroker {
             &state.clients.producers.connection_of_client(CLIENT),
         );
         add("transactions", &state.half_messages.open(0, 100, 100));
+
         let leases = state.pop_leases.find(GROUP, TOPIC).and_then(|leases| {
             let lease_queues = leases.lock()?;
             let queues = lease_queues
@@ -373,6 +383,7 @@ fn generated(code: i32, names: &RequestNames<'_>) -> RemotingCommand {
         _ => None,
     };
     let mut command = request(code, fields);
+
     for (name, value) in &mut command.ext_fields {
         let of_record = names.record.and_then(|record| match (&**name, code) {
             ("offset", code::VIEW_MESSAGE_BY_ID | code::CONSUMER_SEND_MSG_BACK)
@@ -384,6 +395,7 @@ fn generated(code: i32, names: &RequestNames<'_>) -> RemotingCommand {
             ("msgId", _) => Some(record.message_id().to_string()),
             _ => None,
         });
+
         let named = match &**name {
             "extraInfo" => Some(names.lease),
             "recallHandle" => Some(names.recall_handle),
@@ -395,10 +407,12 @@ fn generated(code: i32, names: &RequestNames<'_>) -> RemotingCommand {
             "readable" => Some("false"),
             _ => renamed(value),
         };
+
         if let Some(new) = of_record.or(named.map(str::to_owned)) {
             *value = new;
         }
     }
+
     // Java's tools name a topic, which need not be that of the message.
     if let code::VIEW_MESSAGE_BY_ID | code::END_TRANSACTION | code::CONSUME_MESSAGE_DIRECTLY = code
     {
@@ -411,6 +425,7 @@ fn generated(code: i32, names: &RequestNames<'_>) -> RemotingCommand {
         }
         _ => body,
     };
+
     // Only values of JSON are renamed: the key `"c"` is followed by a colon.
     let body = ["T", "G", "c"].iter().fold(body.to_owned(), |body, old| {
         body.replace(
@@ -451,8 +466,10 @@ async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
         .await;
     let records = rig.owners_records();
     let mut codes: Vec<i32> = served().chain(SERVED_DIRECTLY).collect();
+
     // A reset of offsets would end the lease before it is acknowledged.
     codes.sort_by_key(|code| *code != code::ACK_MESSAGE);
+
     // These come last, because other requests would fail after them.
     codes.sort_by_key(|code| ["DELETE", "FORBIDDEN"].map(|word| code::name(*code).contains(word)));
     let mut findings = BTreeSet::new();
@@ -475,6 +492,7 @@ async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
                 recall_handle: &rig.recall_handle,
             };
             let mut request = generated(code, &names);
+
             if !sent.insert((request.ext_fields.clone(), request.body.clone())) {
                 continue;
             }
@@ -483,6 +501,7 @@ async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
                     || contains(&request.body, &format!("\"{name}\""))
             };
             let names_owner = OWNERS_TOPICS.into_iter().chain([GROUP]).any(is_named);
+
             // Names that a request does not use must not count for it.
             for (name, own) in [
                 ("topic", NEIGHBOURS_TOPIC),
@@ -493,6 +512,7 @@ async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
                     .entry(name.to_owned())
                     .or_insert(own.to_owned());
             }
+
             let response = client.send(request).await;
             if contains(&response.to_frame(), SECRET) {
                 found.push("shows".to_owned());
@@ -501,6 +521,7 @@ async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
                 found.push(format!("serves {topic} {group}"));
             }
         }
+
         if client
             .recording
             .asked(code)
@@ -509,6 +530,7 @@ async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
         {
             found.push("shows".to_owned());
         }
+
         found.extend(rig.changes(&mut state));
         findings.extend(
             found
@@ -516,6 +538,7 @@ async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
                 .map(|what| format!("{} {what}", code::name(code))),
         );
     }
+
     findings
 }
 
@@ -573,6 +596,7 @@ async fn a_tenant_reads_and_returns_its_own_messages_wherever_they_are_stored() 
                 .ok(generated(code::VIEW_MESSAGE_BY_ID, &names))
                 .await;
             assert_eq!(viewed.body, bytes);
+
             if record.property(property::REAL_TOPIC).is_none() {
                 rig.owner
                     .ok(generated(code::CONSUME_MESSAGE_DIRECTLY, &names))
@@ -582,6 +606,7 @@ async fn a_tenant_reads_and_returns_its_own_messages_wherever_they_are_stored() 
                     .await;
             }
         }
+
         for topic in [TOPIC, POP_RETRIES, PULL_RETRIES] {
             rig.owner
                 .ok(harness::pull_request(GROUP, topic, 0, 0, "*", 0))
@@ -594,6 +619,7 @@ async fn a_tenant_reads_and_returns_its_own_messages_wherever_they_are_stored() 
                 .await;
             rig.owner.join(CLIENT, GROUP, topic).await;
         }
+
         rig.owner
             .ok(request(
                 code::GET_CONSUME_STATS,
@@ -642,6 +668,7 @@ async fn light_queues_and_replies_need_the_permissions_of_a_send() {
         let send =
             |topic, properties: &str, body: &[u8]| send_request(topic, 0, 1, properties, body);
         let mut batch = Vec::new();
+
         for number in [22 + 1 + light.len(), 0, 0, 0, 1] {
             batch.extend(u32::try_from(number).unwrap().to_be_bytes());
         }
@@ -654,10 +681,12 @@ async fn light_queues_and_replies_need_the_permissions_of_a_send() {
             let remark = neighbour.send(request).await.remark.unwrap_or_default();
             assert!(remark.contains("has no permission"), "{kind:?}: {remark}");
         }
+
         // A dead letter enters no light queue.
         neighbour
             .ok(send("%RETRY%shop", light, b"a").with_ext("j", "99"))
             .await;
+
         // A reply is delivered in any case, but stored only as a send would be.
         let stored = || rig.broker.state.store.max_offset(NEIGHBOURS_TOPIC, 0);
         for (properties, body, expected) in [(light, "a", 0), ("", "", 0), ("", "a", 1)] {
@@ -667,6 +696,7 @@ async fn light_queues_and_replies_need_the_permissions_of_a_send() {
             neighbour.ok(reply).await;
             assert_eq!(stored(), expected, "{kind:?}: {properties:?}");
         }
+
         assert_eq!(rig.changes(&mut state), [""; 0], "{kind:?}");
         rig.broker.shutdown().await;
     }
@@ -685,6 +715,7 @@ async fn only_super_users_read_the_topics_in_which_messages_of_other_topics_wait
                 .is_some_and(|text| text.contains("no permission"))
         };
         let mut served = Vec::new();
+
         for topic in INTERNAL_TOPICS {
             let names = RequestNames {
                 topic,
@@ -703,11 +734,14 @@ async fn only_super_users_read_the_topics_in_which_messages_of_other_topics_wait
                     served.push(format!("{} {topic}", code::name(code)));
                 }
             }
+
             let pull = harness::pull_request(group, topic, 0, 0, "*", 0);
             assert!(!is_refused(rig.administrator.send(pull).await), "{topic}");
+
             // Monitoring needs no messages.
             neighbour.ok(generated(code::GET_MAX_OFFSET, &names)).await;
         }
+
         let store = &rig.broker.state.store;
         let mut position = 0;
         while let Some(bytes) = store.record_at_known(position).unwrap() {
@@ -719,6 +753,7 @@ async fn only_super_users_read_the_topics_in_which_messages_of_other_topics_wait
                 record: Some(record),
                 ..RequestNames::default()
             };
+
             for code in [
                 code::VIEW_MESSAGE_BY_ID,
                 code::CONSUMER_SEND_MSG_BACK,
@@ -728,11 +763,13 @@ async fn only_super_users_read_the_topics_in_which_messages_of_other_topics_wait
                     served.push(format!("{} {}", code::name(code), record.topic_str()));
                 }
             }
+
             if !served.is_empty() {
                 break;
             }
             position += bytes.len() as u64;
         }
+
         assert!(served.is_empty(), "{kind:?}: {served:#?}");
         grpc::assert_nothing_is_received(&rig, &INTERNAL_TOPICS).await;
         rig.broker.shutdown().await;

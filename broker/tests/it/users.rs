@@ -188,8 +188,10 @@ async fn a_slave_has_the_users_of_its_master_and_passes_changes_on() {
     eventually("the slave has the user", async || of(&second, "one")).await;
     let (root, at) = admin(&second, "root", "first");
     root.create_user(&at, &user("two", "secret")).await.unwrap();
+
     assert!(of(&first, "two"), "the master made the change");
     eventually("the slave has it, too", async || of(&second, "two")).await;
+
     // A user who may not do this cannot do it through the slave.
     let (one, at) = admin(&second, "one", "secret");
     assert!(one.delete_user(&at, "two").await.is_err());
@@ -374,6 +376,7 @@ async fn only_a_super_user_changes_keys_that_need_a_restart() {
     let update =
         |line: &'static str| RemotingCommand::request(code::UPDATE_BROKER_CONFIG).with_body(line);
     assert_eq!(refusal(&tuner, update("defaultQueryMaxNum=16")).await, "");
+
     for line in [
         "authorizationWhitelist=30",
         "namesrvAddr=127.0.0.1:1",
@@ -385,6 +388,7 @@ async fn only_a_super_user_changes_keys_that_need_a_restart() {
         assert!(said.contains("only super users"), "{line}: {said}");
         assert_eq!(refusal(&root, update(line)).await, "", "{line}");
     }
+
     rig.stop().await;
 }
 
@@ -462,11 +466,13 @@ async fn a_broker_signs_nothing_that_it_sends_to_a_name_server() {
         Arc::clone(&name_server),
         never,
     ));
+
     let broker = start_broker(config).await;
     broker.state.routes.topic_route("orders").await;
     let has = |code| name_server.0.lock().iter().any(|asked| asked.code == code);
     eventually("a registration", async || has(code::REGISTER_BROKER)).await;
     assert!(has(code::GET_BROKER_CLUSTER_INFO) && has(code::GET_ROUTEINFO_BY_TOPIC));
+
     broker.shutdown().await;
     for asked in &*name_server.0.lock() {
         assert_eq!(asked.ext("Signature"), None, "{}", code::name(asked.code));
@@ -500,6 +506,7 @@ async fn failed_sign_ins_are_slowed_down_and_others_from_the_same_address_are_no
         }
         began.elapsed()
     };
+
     let signed = async {
         let mut longest = std::time::Duration::ZERO;
         while began.elapsed() < INTERVAL * 30 {
@@ -513,6 +520,7 @@ async fn failed_sign_ins_are_slowed_down_and_others_from_the_same_address_are_no
     let (failing, signed) = tokio::join!(failing, signed);
     assert!(failing >= INTERVAL * 30, "{failing:?}");
     assert!(signed < INTERVAL / 2, "{signed:?}");
+
     let refused = "rocketmq_broker_requests_refused_total";
     let counted = metric(&broker.metrics(), refused, &["reason=\"signature\""]);
     assert_eq!(counted, Some(f64::from(attempts / 2)));
@@ -534,6 +542,7 @@ async fn a_group_leads_to_lite_topics_only_with_a_permission_for_their_parent() 
         String::from_utf8_lossy(&bind.body)
     );
     let list = request(code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, &[]).with_body(list);
+
     for request in [
         bind,
         list,
@@ -543,6 +552,7 @@ async fn a_group_leads_to_lite_topics_only_with_a_permission_for_their_parent() 
         assert!(said.ends_with("on Topic:chat"), "{said}");
         assert_eq!(refusal(&owner, request).await, "");
     }
+
     let message = send_request("chat", 0, 1, "__LITE_TOPIC\u{1}private\u{2}", b"body");
     assert_eq!(refusal(&root, message).await, "");
     let shows = async |client: &TestClient| {
@@ -580,6 +590,7 @@ async fn while_access_control_is_turned_on_only_a_broker_names_the_address_of_a_
         ..secured(small_config(directory.path()))
     })
     .await;
+
     for (sender, is_believed) in [
         (TestClient::of(&broker), false),
         (
@@ -606,5 +617,6 @@ async fn while_access_control_is_turned_on_only_a_broker_names_the_address_of_a_
             .any(|host| host == [10, 1, 2, 3, 0, 0, 0, 4]);
         assert_eq!(has_address, is_believed);
     }
+
     broker.shutdown().await;
 }

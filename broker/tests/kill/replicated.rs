@@ -70,6 +70,7 @@ async fn nothing_that_a_synchronous_master_acknowledged_is_lost_whoever_is_kille
     );
     let more = "brokerRole=SLAVE\nbrokerId=1\nslaveReadEnable=true\n";
     let mut slave = TestBroker::new(dir.path(), "slave", &names, more);
+
     master.start();
     slave.start();
     let load = LoadGenerator::start(std::slice::from_ref(&master.address), SENDERS);
@@ -91,6 +92,7 @@ async fn nothing_that_a_synchronous_master_acknowledged_is_lost_whoever_is_kille
             master.start();
         }
     }
+
     load.acknowledged(ACKNOWLEDGED_BEFORE_KILL).await;
     println!("longest gap of a sender: {:?}", load.longest_gap());
     let acknowledged = load.stop().await;
@@ -105,6 +107,7 @@ async fn nothing_that_a_synchronous_master_acknowledged_is_lost_whoever_is_kille
         topic.is_ok_and(|t| t.is_some())
     })
     .await;
+
     let on_master = read_all(&master.address).await;
     let on_slave = read_all(&slave.address).await;
     check("master", &acknowledged, &on_master);
@@ -123,6 +126,7 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
     let mut master = TestBroker::new(dir.path(), "master", &names, more);
     let more = "brokerRole=SLAVE\nbrokerId=1\nslaveReadEnable=true\n";
     let mut slave = TestBroker::new(dir.path(), "slave", &names, more);
+
     master.start();
     slave.start();
     let load = LoadGenerator::start(std::slice::from_ref(&master.address), SENDERS);
@@ -132,6 +136,7 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
         let info = admin.broker_runtime_info(&address).await.ok()?;
         info.commit_log_max_offset
     };
+
     for round in 0..env_number("ROCKETCLUSTER_KILLS").unwrap_or(4) {
         load.acknowledged(100 + rng.u64(..400)).await;
         // Waits for a slave that follows; otherwise the measured lag would be that of an earlier
@@ -143,6 +148,7 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
         })
         .await;
         println!("round {round}: it followed after {:?}", begun.elapsed());
+
         // The master is killed first, so that at least one lag is measured.
         match if round == 0 { 0 } else { rng.u64(..3) } {
             0 => {
@@ -181,6 +187,7 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
             }
         }
     }
+
     let acknowledged = load.stop().await;
     eventually("the slave has everything", async || {
         let status = admin.ha_status(&master.address).await;
@@ -189,6 +196,7 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
     .await;
     let on_master = read_all(&master.address).await;
     let on_slave = read_all(&slave.address).await;
+
     check("master", &acknowledged, &on_master);
     check("slave", &acknowledged, &on_slave);
     assert!(on_master == on_slave, "master and slave differ");

@@ -105,6 +105,7 @@ async fn delayed_messages_that_were_acknowledged_arrive_across_kills() {
         let response = client.invoke(&address, message, TIMEOUT).await.unwrap();
         assert!(place(&response).is_some(), "{:?}", response.remark);
     }
+
     let arrived = async || {
         let found = read_all(&address).await;
         found.into_values().collect::<BTreeSet<String>>().len()
@@ -114,6 +115,7 @@ async fn delayed_messages_that_were_acknowledged_arrive_across_kills() {
         broker.kill();
         broker = BrokerProcess::start(&conf);
     }
+
     eventually("all of the delayed", async || arrived().await == DELAYED).await;
 }
 

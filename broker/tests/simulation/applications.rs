@@ -79,6 +79,7 @@ impl Application {
             assert!(session.members.is_empty(), "{self:?} as {name}: {why}");
             tracing::info!("{name} gives up: {why}");
         }
+
         result.is_ok()
     }
 }
@@ -328,6 +329,7 @@ async fn pop_lite_topic(session: &mut Session) -> Result<()> {
         let subscribe = RemotingCommand::request(code::LITE_SUBSCRIPTION_CTL);
         session.call(subscribe.json_body(&change)).await?;
     }
+
     session.send("unwanted", &[("__LITE_TOPIC", "b")]).await?;
     let pop = session
         .request(code::POP_LITE_MESSAGE)

@@ -71,6 +71,7 @@ pub(crate) async fn settled_master(
         };
         masters.extend(is_master.then_some(address));
     }
+
     ensure!(masters.len() == 1, "the masters are {masters:?}");
     let master = masters.pop_first().unwrap();
     for name_server in admin.name_server_addresses().await? {
@@ -83,6 +84,7 @@ pub(crate) async fn settled_master(
             "a wrong route: {listed:?} at {name_server}"
         );
     }
+
     Ok(master.clone())
 }
 
@@ -113,11 +115,13 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
             0
         }
     };
+
     for (topic, queue_id) in QUEUES {
         let queue = content.queues.entry((topic, queue_id)).or_default();
         loop {
             let pull = admin.pull(address, topic, queue_id, queue.len() as i64, PULL_BATCH);
             let (messages, mut header) = pull.await?;
+
             // A file goes a moment before its queue entries.
             if let Some(first) = messages.first() {
                 header.min_offset = first.queue_offset;
@@ -129,6 +133,7 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
                 *queue = audited.context("a new message has expired")?.to_vec();
                 continue;
             }
+
             for message in &messages {
                 assert_eq!(
                     message.queue_offset,
@@ -146,11 +151,13 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
                 );
                 queue.push(message_id(&message.body));
             }
+
             if messages.is_empty() || queue.len() as i64 >= header.max_offset {
                 break;
             }
         }
     }
+
     // Unlike the question for one offset, this is never forwarded.
     let request = harness::request(protocol::request_code::GET_ALL_CONSUMER_OFFSET, &[]);
     let table = harness::json_body(&admin.call(address, request).await?);
@@ -161,6 +168,7 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
         None,
         "an offset has reached another broker group"
     );
+
     content.offset = offset(group);
     let keys = table["offsetTable"].as_object().unwrap().keys();
     let offsets = keys.map(|key| key.split_once('@').unwrap().1.to_owned());
@@ -175,12 +183,14 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
         .into_iter()
         .flatten()
         .filter(|(_, row)| row["mode"] == "POP");
+
     for topic in topics.keys().filter(|name| name.starts_with("name-")) {
         let (messages, header) = admin.pull(address, topic, 0, 0, PULL_BATCH).await?;
         content
             .topic_sizes
             .insert(topic.clone(), expired(&header) + messages.len());
     }
+
     content.resources = topics
         .into_keys()
         .map(|name| (ResourceKind::Topic, name))
@@ -190,6 +200,7 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
         .chain(users.into_iter().map(|u| (ResourceKind::User, u.username)))
         .filter(|(_, name)| name.starts_with("name-"))
         .collect();
+
     Ok(content)
 }
 
@@ -215,6 +226,7 @@ pub(crate) async fn audit(clients: &Clients, groups: &[Vec<String>]) -> Result<(
             cross_forks(clients, group, &master).await?;
         }
     }
+
     let mut contents = Vec::new();
     for (group, members) in (0..).zip(groups) {
         let reads = members.iter().map(|one| read_replica(clients, group, one));
@@ -237,10 +249,12 @@ pub(crate) async fn audit(clients: &Clients, groups: &[Vec<String>]) -> Result<(
             let sizes = [&other.topic_sizes, &last.topic_sizes];
             ensure!(sizes[0] == sizes[1], "topics differ in size: {sizes:?}");
         }
+
         let committed = clients.ledger.lock().group(group).committed_offset;
         ensure!(last.offset >= committed, "a commit to a slave is lost");
         contents.push(last);
     }
+
     let mut ledger = clients.ledger.lock();
     check_sends(&mut ledger, &contents)?;
     for (group, content) in (0..).zip(contents) {
@@ -269,6 +283,7 @@ fn check_sends(ledger: &mut Ledger, contents: &[ReplicaContent]) -> Result<()> {
             }
         }
     }
+
     let mut last_offsets = BTreeMap::new();
     let mut acknowledged = 0;
     for (id, send) in ledger.sends.iter_mut().enumerate() {
@@ -278,6 +293,7 @@ fn check_sends(ledger: &mut Ledger, contents: &[ReplicaContent]) -> Result<()> {
             !is_misdirected,
             "a message has reached another broker group: {id}"
         );
+
         let may_be_lost = ledger.expectations.may_lose_unconfirmed
             && !(send.is_timer && ledger.expectations.keeps_timer_messages);
         match (&send.outcome, offset) {
@@ -311,6 +327,7 @@ fn check_sends(ledger: &mut Ledger, contents: &[ReplicaContent]) -> Result<()> {
             _ => {}
         }
     }
+
     tracing::info!(acknowledged, stored = places.len(), "audit");
     Ok(())
 }
@@ -325,12 +342,14 @@ fn check_group(ledger: &mut Ledger, group: u8, content: ReplicaContent) {
             "a message that all members had is lost: {queue:?}"
         );
     }
+
     for ((queue, offset), id) in std::mem::take(&mut known.delivered) {
         assert!(
             content.queues[&queue].get(offset) == Some(&id) || may_lose_unacknowledged,
             "a message that a consumer has seen is lost: {id}"
         );
     }
+
     for (queue, ids) in &content.queues {
         let places = (0..).map(|offset| (*queue, offset));
         known.delivered.extend(places.zip(ids.iter().copied()));
@@ -341,6 +360,7 @@ fn check_group(ledger: &mut Ledger, group: u8, content: ReplicaContent) {
             "a change has succeeded without effect: {resource:?}, created: {exists}"
         );
     }
+
     known.committed_offset = None;
     (known.audited, known.audited_offset) = (content.queues, content.offset);
 }

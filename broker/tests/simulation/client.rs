@@ -119,6 +119,7 @@ impl Clients {
             Ok(response) => response,
             Err(error) => return SendOutcome::Unknown(error.to_string()),
         };
+
         // Producers take these for "stored". With fixed roles they promise only one copy.
         let is_stored = [
             response_code::FLUSH_DISK_TIMEOUT,
@@ -128,6 +129,7 @@ impl Clients {
         .contains(&response.code)
             && self.topology.mode.elects_master()
             && !self.ledger.lock().expectations.may_lose_unacknowledged;
+
         let reason = || format!("{} {:?}", response.code, response.remark);
         if response.is_success() || is_stored {
             let stored = protocol::message::MessageId::parse(response.ext("msgId").unwrap());
@@ -182,6 +184,7 @@ impl Clients {
             );
             return None;
         };
+
         let id = self
             .ledger
             .lock()
@@ -239,6 +242,7 @@ impl Clients {
                 masters.extend(master.map(|master| (name.to_owned(), master.to_owned())));
             }
         }
+
         let ledger = self.ledger.lock();
         assert!(
             masters.len() == usize::from(self.topology.groups)
@@ -256,6 +260,7 @@ impl Clients {
             let expires_at = now_ms() + ROUTE_LIFETIME_MS;
             *self.route.lock() = (masters.into_values().collect(), expires_at);
         }
+
         let mut masters = self.route.lock().0.clone();
         let started = tokio::time::Instant::now();
         fastrand::shuffle(&mut masters);
@@ -349,6 +354,7 @@ impl Clients {
             return;
         };
         let pulled = messages(&response);
+
         if let Some(next) = response.ext("nextBeginOffset") {
             let next: usize = next.parse().unwrap();
             let expected = offset + pulled.len();
@@ -363,6 +369,7 @@ impl Clients {
                 response.code
             );
         }
+
         for message in pulled {
             let offset = message.queue_offset as usize;
             let id = message_id(&message.body);
@@ -387,6 +394,7 @@ impl Clients {
         let Some(popped) = self.call(target, pop).await else {
             return;
         };
+
         for message in messages(&popped) {
             let id = message_id(&message.body);
             let offset = message.queue_offset;
@@ -401,6 +409,7 @@ impl Clients {
             let handle = format!("{offset} {time} {INVISIBLE_MS} 0 0 {name} 0 {offset}");
             let ack = request(code::ACK_MESSAGE, &queue).with_ext("offset", offset.to_string());
             let response = self.call(target, ack.with_ext("extraInfo", handle)).await;
+
             // As upstream, ACK_MESSAGE also succeeds after the invisible time, which ends by the
             // master's wall clock.
             let mut ledger = self.ledger.lock();
@@ -441,6 +450,7 @@ impl Clients {
         {
             return;
         }
+
         tracing::info!("{group} has committed at {address}");
         if let Ok(stored) = self.admin.consumer_offset(address, &group, TOPIC, 0).await {
             assert_eq!(stored, Some(offset), "{group} does not read its own commit");
@@ -470,6 +480,7 @@ impl Clients {
                 "a stored offset has gone back: {offset:?} instead of {audited:?} at {address}"
             );
         }
+
         let audited = self.audited_end(target.group);
         // Clients ask this only at an address that was a master's.
         if self.topology.mode.elects_master()
@@ -524,6 +535,7 @@ impl Clients {
         let (name, creates) = existing.map_or((name, true), |((_, name), _)| (name, false));
         let admin = &self.admin;
         let address = &target.address;
+
         let has_succeeded = match (kind, creates) {
             (ResourceKind::Topic, true) => {
                 self.create_topic(address, &name, "").await && {
@@ -555,6 +567,7 @@ impl Clients {
             (ResourceKind::User, false) => admin.delete_user(address, &name).await.is_ok(),
         };
         tracing::info!(creates, has_succeeded, "{kind:?} {name} at {address}");
+
         let mut ledger = self.ledger.lock();
         if has_succeeded && !ledger.expectations.may_lose_state {
             ledger

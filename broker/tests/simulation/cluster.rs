@@ -104,6 +104,7 @@ impl Cluster {
             };
             (id, server)
         });
+
         Self {
             topology,
             servers: servers.collect(),
@@ -131,6 +132,7 @@ impl Cluster {
                 });
             }
         }
+
         simulation::step(&mut self.sim);
         let now_ms = self.now_ms();
         for (id, server) in &mut self.servers {
@@ -144,6 +146,7 @@ impl Cluster {
                 ended.process.kill();
             }
         }
+
         let masters = (0..self.topology.groups).filter_map(|group| self.master(group));
         let masters = masters.map(|(_, id)| self.servers[&id].ip);
         let mut ledger = self.ledger.lock();
@@ -252,6 +255,7 @@ impl Cluster {
         let ip = server.ip;
         let root = server.volume.root.clone();
         fs::create_dir_all(&root).unwrap();
+
         // A killed process still has its lock on the old file.
         let _ = fs::remove_file(root.join("lock"));
         server.volume.set_sync_latency_ms(SYNC_LATENCY_MS);
@@ -263,6 +267,7 @@ impl Cluster {
         let disk = Arc::clone(&server.volume.disk);
         let is_full = server.volume.used_percent() == 100;
         let process = self.hosts[&ip].start_process();
+
         let main = process.spawn(async move {
             // The host first closes the sockets of the last process.
             tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
@@ -283,6 +288,7 @@ impl Cluster {
             signal.cancelled().await;
             broker.shutdown().await;
         });
+
         server.running = Some(RunningServer {
             process,
             sigterm,
@@ -380,6 +386,7 @@ impl Cluster {
         let lacks_spare_files = self.topology.lacks_spare_files;
         let volume = &self.server(id).volume;
         volume.set_used_percent(percent);
+
         // These do not go through the store's `Disk`. A directory in their place fails them.
         let names = match id {
             ServerId::Broker(..) => ["epochFileCheckpoint", "memberState"].map(str::to_owned),
@@ -387,6 +394,7 @@ impl Cluster {
                 ["log", "state"].map(|name| format!("controller/n{n}/{name}"))
             }
         };
+
         for file in names.map(|name| volume.root.join(name)) {
             if lacks_spare_files {
                 let _ = fs::remove_file(file.with_extension("spare"));
@@ -425,6 +433,7 @@ impl Cluster {
                 LinkFault::Reject | LinkFault::Bandwidth(_) => {}
             }
         }
+
         for server in self.servers.values() {
             let peers = self.hosts.keys().copied().filter(|ip| *ip != server.ip);
             if !server.has_power {
@@ -445,6 +454,7 @@ impl Cluster {
                 running.process.limit_bandwidth(limits.collect());
             }
         }
+
         for &(from, to) in &self.stalled {
             self.sim.release(from, to);
         }

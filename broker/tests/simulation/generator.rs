@@ -208,6 +208,7 @@ impl EpisodeGenerator<'_> {
         let restarts = slaves
             .iter()
             .flat_map(|id| [Fault::Kill(*id), Fault::Recover(*id)]);
+
         if cuts_off {
             // No name server tells them the master's address.
             let fault = self.pick(&[LinkFault::Stall, LinkFault::Stall, LinkFault::Reject]);
@@ -221,6 +222,7 @@ impl EpisodeGenerator<'_> {
             faults.extend(slaves.iter().copied().map(Fault::Pause));
             faults.push(Fault::IdleMs(50));
         }
+
         faults.extend([
             Fault::PowerCut(master),
             Fault::Recover(master),
@@ -312,6 +314,7 @@ impl EpisodeGenerator<'_> {
         } else {
             Fault::Links(vec![slave], vec![self.master], LinkFault::Stall)
         };
+
         [
             for_each(Fault::TakeSnapshot, &name_servers),
             vec![falls_behind, Fault::AwaitExits, Fault::WaitMs(4_000)],
@@ -343,6 +346,7 @@ impl EpisodeGenerator<'_> {
             // What the link has held back must not arrive.
             faults.extend(lagging.into_iter().map(Fault::Kill));
         }
+
         let mut in_sync = [slaves, vec![self.master]].concat();
         if faults.is_empty() && in_sync.len() == 2 {
             self.rng.shuffle(&mut in_sync);

@@ -60,6 +60,7 @@ async fn call<R: prost::Message + Default>(
         .header("x-mq-date-time", GRPC_DATE)
         .header("authorization", authorization)
         .body(Full::new(Bytes::from(frame)))?;
+
     let response = async {
         let stream = TokioIo::new(TcpStream::connect(address).await?);
         let handshake = hyper::client::conn::http2::handshake(TaskExecutor, stream);
@@ -70,6 +71,7 @@ async fn call<R: prost::Message + Default>(
     };
     let mut frames = timeout(REQUEST_TIMEOUT, response).await??;
     let mut messages = Vec::new();
+
     while frames.try_get_u8().is_ok() {
         let length = frames.get_u32() as usize;
         messages.push(R::decode(frames.split_to(length)).unwrap());
@@ -110,6 +112,7 @@ pub(crate) async fn begin_transaction(
     let response = call(target, "SendMessage", SendMessageRequest { messages }).await;
     let mut response: SendMessageResponse = response.unwrap().remove(0);
     assert!(is_ok(&response.status), "{response:?}");
+
     EndTransactionRequest {
         topic,
         transaction_id: response.entries.remove(0).transaction_id,
@@ -146,6 +149,7 @@ impl Clients {
                 ..Message::default()
             }];
             let response = call(target, "SendMessage", SendMessageRequest { messages }).await;
+
             let outcome = match response.as_deref() {
                 Ok([SendMessageResponse { status, .. }]) if is_ok(status) => {
                     SendOutcome::Acknowledged(None)
@@ -181,6 +185,7 @@ impl Clients {
             long_polling_timeout: Some(Duration::from_millis(POLL_MS).into()),
             ..ReceiveMessageRequest::default()
         };
+
         let asked_at_ms = now_ms();
         let responses = call::<ReceiveMessageResponse>(target, "ReceiveMessage", receive).await;
         for message in responses.into_iter().flatten().filter_map(|r| r.message) {
@@ -190,6 +195,7 @@ impl Clients {
                 .lock()
                 .check_redelivery(target.group, id, asked_at_ms);
             tracing::info!("message {id} is received over gRPC");
+
             let ack = AckMessageRequest {
                 group: group.clone(),
                 topic: topic.clone(),
@@ -200,6 +206,7 @@ impl Clients {
                 }],
             };
             let response = call(target, "AckMessage", ack).await;
+
             if matches!(response.as_deref(), Ok([AckMessageResponse { status, .. }]) if is_ok(status))
             {
                 self.ledger.lock().consume(target.group, id);

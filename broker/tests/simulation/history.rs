@@ -62,6 +62,7 @@ pub(crate) fn run(seed: u64) {
             topology,
             master,
         };
+
         episodes += 1;
         let episode = if episodes < MIN_EPISODES {
             generator.any()
@@ -72,6 +73,7 @@ pub(crate) fn run(seed: u64) {
         applications.retain(|application| !application.is_slow() || rng.u8(..8) == 0);
         history.run_with_applications(&episode, group, &applications);
         needs_election &= history.master(group) == master || !episode.is_under_load();
+
         assert!(episodes <= 3 * MIN_EPISODES, "the master does not change");
     }
 }
@@ -102,6 +104,7 @@ impl History {
             restarts_servers: false,
             ordered_consumers: Vec::new(),
         };
+
         let mut servers = topology.servers();
         history.rng.shuffle(&mut servers);
         for id in servers {
@@ -109,6 +112,7 @@ impl History {
             let pause_ms = history.rng.choice([0, 0, 0, 100, 1_000]).unwrap();
             history.idle(pause_ms);
         }
+
         history.eventually(SETTLE_LIMIT_MS, |clients, groups| async move {
             let quota = format!("+quota.messagesInPerSecond={QUOTA_PER_SECOND}");
             for (group, members) in (0..).zip(groups) {
@@ -120,6 +124,7 @@ impl History {
                         .await
                 );
                 ensure!(clients.create_group(&address, &consumer_group(group)).await);
+
                 clients
                     .commit_offset(&Target {
                         group,
@@ -132,8 +137,10 @@ impl History {
                         .await
                 );
             }
+
             Ok(())
         });
+
         if topology.groups > 1 {
             // Until a slave has applied the state log, it places keys by the queues of one group.
             history.idle(BUSY_MS);
@@ -234,6 +241,7 @@ impl History {
                 sleep(Duration::from_millis(TICK_MS)).await;
             }
         };
+
         let deadline_ms = self.cluster.now_ms() + RECOVERY_LIMIT_MS;
         let task = self.cluster.clients.spawn(has_slave);
         while !task.is_finished() {
@@ -257,6 +265,7 @@ impl History {
             );
             self.step();
         }
+
         let end = self.cluster.log_end(slave);
         let mut padding = 0;
         while let start = self.cluster.log_end(master)
@@ -270,6 +279,7 @@ impl History {
                     .send_padded(&target, (TOPIC, 1), Some(padding))
                     .await
             });
+
             if !matches!(outcome, Some(SendOutcome::Acknowledged(_))) {
                 return;
             }
@@ -282,6 +292,7 @@ impl History {
                 MAX_PADDING / 2
             };
         }
+
         tracing::info!(
             slave = end,
             master = self.cluster.log_end(master),
@@ -314,6 +325,7 @@ impl History {
             self.run_episode(episode);
             return 0;
         }
+
         let settled = watch::Sender::new(None);
         let mut tasks = Vec::new();
         for &application in applications {
@@ -331,6 +343,7 @@ impl History {
             let task = async move { Handle::current().block_on(application.run(session)) };
             tasks.push(self.cluster.clients.spawn(task));
         }
+
         self.run_episode(episode);
         settled.send_replace(Some(self.addresses()));
         let results = self.cluster.block_on(async {
@@ -348,6 +361,7 @@ impl History {
         self.workload.clients.ledger.lock().expectations = self.expectations(episode);
         let masters =
             Vec::from_iter((0..topology.groups).filter_map(|group| self.cluster.master(group)));
+
         self.begin_ordered_consumers(episode);
         self.load(BUSY_MS);
         for fault in &episode.0 {
@@ -357,17 +371,20 @@ impl History {
             self.check_single_leader();
         }
         self.check_locks();
+
         if episode.is_planned() {
             for _ in 0..PLANNED_CHANGE_MS / PROBE_INTERVAL_MS {
                 self.probe(topology.brokers());
             }
         }
+
         if episode.is_tolerated(topology) {
             self.check_availability(episode);
         } else if episode.leaves_only_kills() {
             self.check_remedy();
             self.check_remedy_of_lone_masters();
         }
+
         if topology.mode.elects_master() && episode.cuts_only_name_servers_off() {
             self.check_forwarding();
         }
@@ -379,11 +396,13 @@ impl History {
         {
             self.load(BACKLOG_MS);
         }
+
         if topology.mode.elects_master() {
             self.await_exits();
             self.check_forwarding();
             self.check_routes();
         }
+
         self.settle();
         self.check_locks();
         self.finish_operations();
@@ -394,6 +413,7 @@ impl History {
                 "a healthy master is replaced: {before:?} by {after:?}"
             );
         }
+
         if let Some(id) = episode.only_promotes() {
             assert_eq!(
                 self.master(id.group().unwrap()),
@@ -486,12 +506,14 @@ impl History {
             keeps_commits: episode.is_planned(),
             ..Expectations::default()
         };
+
         if episode.restores_older_backup() {
             (
                 expectations.may_lose_unconfirmed,
                 expectations.may_lose_state,
             ) = (true, true);
         }
+
         expectations.may_lose_unacknowledged |= expectations.may_lose_state;
         if !topology.mode.elects_master()
             && !episode.is_blackout(topology)
@@ -503,6 +525,7 @@ impl History {
             expectations.may_lose_state =
                 topology.mode == Mode::FixedAsync || episode.may_destroy_only_copy();
         }
+
         if topology.mode.elects_master() && episode.is_planned() {
             expectations.sends_succeed_ms =
                 self.cluster.now_ms()..self.last_fault_ms + PLANNED_CHANGE_MS;
@@ -510,6 +533,7 @@ impl History {
         if episode.only_promotes().is_some() {
             expectations.sends_succeed_at = self.addresses().concat();
         }
+
         // The first keyed send to a topic asks a name server for the other groups.
         if episode.only_ends_name_servers()
             && topology
@@ -519,6 +543,7 @@ impl History {
         {
             expectations.sends_succeed_ms = self.cluster.now_ms()..u64::MAX;
         }
+
         if !topology.mode.elects_master() && episode.only_ends_fixed_master() {
             let slaves = topology.brokers().into_iter().filter(|id| id.ordinal() > 0);
             expectations.keeps_commits_at = slaves.map(|id| self.cluster.address(id)).collect();
@@ -540,6 +565,7 @@ impl History {
         if episode.may_hide_fault_from_name_server() {
             return;
         }
+
         self.eventually(RECOVERY_LIMIT_MS, |clients, _| { async move {
                 let topology = clients.topology;
                 let mut served = 0;
@@ -586,6 +612,7 @@ impl History {
             _ => vec![start_name_servers],
         };
         let names_remedy = |why: &String| remedies.iter().any(|remedy| why.contains(remedy));
+
         for id in topology.brokers() {
             while self.cluster.master(id.group().unwrap()).is_none()
                 && let Some(status) = self.cluster.readiness(id)
@@ -609,6 +636,7 @@ impl History {
         {
             return;
         }
+
         let mut masters = self.elected_masters();
         masters.retain(|master| {
             let members = topology.members(master.group().unwrap());
@@ -685,12 +713,14 @@ impl History {
         for id in topology.name_servers() {
             self.cluster.fill_disk(id, 0);
         }
+
         for id in topology.servers() {
             let volume = &self.cluster.server(id).volume;
             volume.set_sync_latency_ms(SYNC_LATENCY_MS);
             self.cluster.server(id).clock.set_skew_ms(0);
             self.cluster.recover(id);
         }
+
         (self.restarts_servers, self.last_fault_ms) = (true, self.cluster.now_ms());
         self.load(BUSY_MS);
         for fault in &episode.0 {
@@ -705,6 +735,7 @@ impl History {
                 self.give_up_former_member(id);
             }
         }
+
         let mut full = topology.brokers();
         full.retain(|id| self.cluster.servers[id].volume.used_percent() > 0);
         if full.len() == 1 && topology.tolerates_one_failure() {
@@ -713,6 +744,7 @@ impl History {
             self.last_fault_ms = self.cluster.now_ms();
             self.await_sends(RECOVERY_LIMIT_MS);
         }
+
         for id in full {
             self.apply(&Fault::FillDisk(id, 0));
         }
@@ -745,6 +777,7 @@ impl History {
         }
         tracing::info!("{fault:?}");
         let cluster = &mut self.cluster;
+
         match *fault {
             Fault::WaitMs(ms) => return self.load(ms),
             Fault::IdleMs(ms) => self.idle(ms),
@@ -808,6 +841,7 @@ impl History {
             Fault::Recover(id) => cluster.recover(id),
             Fault::RepairLinks => cluster.repair_links(),
         }
+
         self.last_fault_ms = self.cluster.now_ms();
     }
 }

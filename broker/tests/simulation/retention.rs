@@ -46,6 +46,7 @@ pub(crate) fn expire_files(history: &mut History, group: u8, rng: &mut Rng) {
             .await
             .unwrap();
     });
+
     let end = history.cluster.last_file(master);
     history.settle();
     for id in history.cluster.topology.members(group) {
@@ -157,6 +158,7 @@ pub(crate) fn refill_after_expiry(seed: u64) {
     let mut history = History::start(topology, seed);
     let master = history.master(0);
     let members = topology.members(0);
+
     while history.cluster.last_file(master) == 0 {
         let clients = history.workload.clients.clone();
         let address = history.cluster.address(master);
@@ -173,6 +175,7 @@ pub(crate) fn refill_after_expiry(seed: u64) {
                 .insert((ResourceKind::Topic, topic), true);
         });
     }
+
     history.settle();
     let end = history.cluster.last_file(master);
     for id in &members {

@@ -189,6 +189,7 @@ fn a_synchronous_master_confirms_no_change_while_its_slave_is_silent() {
             })
         };
         assert!(change(&mut history, "first", "POP"));
+
         history.apply(&Fault::Links(vec![slave], vec![master], LinkFault::Stall));
         assert!(
             !change(&mut history, "second", "PULL"),
@@ -238,6 +239,7 @@ fn a_planned_change_keeps_every_concurrent_offset_commit() {
         } else {
             Fault::Stop(master)
         });
+
         history.cluster.block_on(async move {
             let clients = &clients;
             let address = &address;
@@ -257,6 +259,7 @@ fn a_planned_change_keeps_every_concurrent_offset_commit() {
             });
             join_all(commits).await;
         });
+
         assert_ne!(history.master(0), master);
         history.apply(&Fault::AwaitExits);
         history.apply(&Fault::Recover(master));
@@ -370,6 +373,7 @@ fn a_decision_is_confirmed_over_both_protocols_only_when_it_has_its_copies() {
         let mut slaves = history.cluster.topology.members(0);
         slaves.retain(|id| *id != master);
         let kill_slaves = Vec::from_iter(slaves.into_iter().map(Fault::Kill));
+
         for faults in [Vec::new(), kill_slaves] {
             let clients = Arc::clone(&history.workload.clients);
             let target = target_of(&history, master);
@@ -514,6 +518,7 @@ fn an_offset_that_a_full_disk_has_refused_is_replicated_later() {
             }
         };
         let master = history.master(0);
+
         // A new master lowers an offset that is beyond the end of its queue.
         let clients = Arc::clone(&history.workload.clients);
         let target = target_of(&history, master);
@@ -527,6 +532,7 @@ fn an_offset_that_a_full_disk_has_refused_is_replicated_later() {
         history.idle(6_000);
         fill_disks(&mut history, 0);
         history.settle();
+
         let mut ledger = history.workload.clients.ledger.lock();
         assert_eq!(ledger.group(0).audited_offset, Some(1));
     });
@@ -648,6 +654,7 @@ fn an_acting_slave_keeps_due_messages_while_the_other_master_is_unreachable() {
         let mut history = History::start(topology, seed);
         let master = history.master(0);
         let slave = ServerId::Broker(0, 1);
+
         history.idle(30_000);
         let delay = ["DELAY\u{1}2\u{2}", "TIMER_DELAY_SEC\u{1}5\u{2}"][seed as usize % 2];
         repeat(&mut history, master, Operation::SendDeferred(delay));
@@ -661,6 +668,7 @@ fn an_acting_slave_keeps_due_messages_while_the_other_master_is_unreachable() {
             Kill(master),
             IdleMs(20_000),
         ];
+
         for fault in faults.iter().chain(&repairs) {
             history.apply(fault);
         }
@@ -718,6 +726,7 @@ fn start_with_diverged_slave(replicas: u8, seed: u64) -> (History, ServerId, Ser
     let mut history = History::start(topology, seed);
     let [master, diverged] = [0, replicas - 1].map(|ordinal| ServerId::Broker(0, ordinal));
     let others = (1..replicas - 1).map(|ordinal| ServerId::Broker(0, ordinal));
+
     let before_sends = [
         [
             vec![IdleMs(30_000)],
@@ -736,6 +745,7 @@ fn start_with_diverged_slave(replicas: u8, seed: u64) -> (History, ServerId, Ser
             vec![IdleMs(35_000)],
         ],
     ];
+
     for faults in before_sends {
         faults
             .iter()
@@ -748,6 +758,7 @@ fn start_with_diverged_slave(replicas: u8, seed: u64) -> (History, ServerId, Ser
         history.apply(&IdleMs(500));
         history.apply(&Kill(master));
     }
+
     (history, master, diverged)
 }
 
@@ -873,6 +884,7 @@ fn heartbeats_are_not_forwarded_after_an_election_of_the_controllers_leader() {
         ];
         let (mut history, ..) = start(modes[seed as usize % modes.len()], seed);
         let name_servers = history.cluster.topology.name_servers();
+
         for _ in 0..4 {
             let master = history.master(0);
             for fault in [Fault::Kill, Fault::Recover] {
@@ -917,6 +929,7 @@ fn an_isolated_master_confirms_no_change_that_it_finds_unnecessary() {
         };
         let mut history = History::start(topology, seed);
         let master = history.master(0);
+
         let change = |history: &mut History| {
             let clients = Arc::clone(&history.workload.clients);
             let address = history.cluster.address(master);
@@ -935,6 +948,7 @@ fn an_isolated_master_confirms_no_change_that_it_finds_unnecessary() {
             })
         };
         assert!(change(&mut history) && change(&mut history));
+
         history.idle(1_000);
         let mut others = topology.servers();
         others.retain(|id| *id != master);
@@ -1025,6 +1039,7 @@ fn a_person_can_give_up_a_log_that_cannot_be_copied_from_a_full_disk() {
         let mut history = History::start(topology, seed);
         let master = history.master(0);
         let slave = ServerId::Broker(0, 1 - master.ordinal());
+
         for fault in [
             Links(vec![slave], vec![master], LinkFault::Reject),
             IdleMs(5_000),
@@ -1035,6 +1050,7 @@ fn a_person_can_give_up_a_log_that_cannot_be_copied_from_a_full_disk() {
         ] {
             history.apply(&fault);
         }
+
         let status = history.cluster.readiness(slave).unwrap().unwrap_err();
         assert!(status.contains("--accept-loss"), "{status}");
         accept_loss(&mut history);
@@ -1056,6 +1072,7 @@ fn a_master_that_cannot_save_its_epoch_serves_again_or_hands_over() {
         let mut history = History::start(topology, seed);
         let master = history.master(0);
         let slave = ServerId::Broker(0, 1 - master.ordinal());
+
         for fault in [Kill(slave), WaitMs(5_000), FillDisk(master, 100)] {
             history.apply(&fault);
         }
@@ -1067,6 +1084,7 @@ fn a_master_that_cannot_save_its_epoch_serves_again_or_hands_over() {
             let status = history.cluster.readiness(master).unwrap().unwrap_err();
             assert!(status.contains("disk"), "{status}");
         }
+
         let mut repairs = [Recover(slave), FillDisk(master, 0)];
         repairs.rotate_left(seed as usize % 2);
         for repair in repairs {
@@ -1133,11 +1151,13 @@ fn a_deletion_that_a_power_cut_takes_back_leaves_the_messages_on_all_members() {
             let address = address.clone();
             async move { admin.delete_topic_in_broker(&address, NAME).await }
         };
+
         history.cluster.block_on(async move {
             assert!(clients.create_topic(&address, NAME, "").await);
             let send = send_request(NAME, 0, 2, "", b"first");
             clients.admin.call(&address, send).await.unwrap();
         });
+
         // The message and its queue are synced.
         history.idle(11_000);
         let members = history.cluster.topology.members(0);

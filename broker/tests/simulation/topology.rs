@@ -262,6 +262,7 @@ impl Topology {
             inner_client_authentication_credentials: RedactedString(BROKER_ACCOUNT.to_owned()),
             ..BrokerConfig::default()
         };
+
         let mut properties = self.replication_properties(id)
             + " mappedFileSizeCommitLog=65536 mappedFileSizeConsumeQueue=6000 maxMessageSize=4096 \
                maxHashSlotNum=100 maxIndexNum=10000 tailRingBytes=1048576";
@@ -292,6 +293,7 @@ impl Topology {
                 self.name_server_list(CONTROLLER_PORT),
             )
         };
+
         match self.mode {
             Mode::FailoverAsync => failover("ASYNC_MASTER", 1),
             Mode::FailoverPreferred => failover("SYNC_MASTER", 1),

@@ -108,6 +108,7 @@ impl Workload {
         let Some(&(mut broker)) = rng.choice(brokers) else {
             return;
         };
+
         if !cluster.topology.mode.elects_master() {
             match operation {
                 // These locks are not in the log.
@@ -119,6 +120,7 @@ impl Workload {
                 _ => broker = ServerId::Broker(broker.group().unwrap(), 0),
             }
         }
+
         self.start(cluster, broker, operation);
     }
 

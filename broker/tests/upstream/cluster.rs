@@ -301,6 +301,7 @@ impl MixedCluster {
             })
             .await;
         }
+
         let group = SubscriptionGroupConfig {
             retry_max_times: 7,
             ..SubscriptionGroupConfig::new(GROUP)
@@ -309,11 +310,13 @@ impl MixedCluster {
             .create_subscription_group(address, &group)
             .await
             .unwrap();
+
         for n in 0..count {
             let body = format!("{name}-{n}-{}", "x".repeat(2_000));
             let properties = format!("KEYS\u{1}{name}{n}\u{2}TAGS\u{1}a\u{2}");
             self.sent(address, n % QUEUES, &body, &properties).await;
         }
+
         let delayed = format!("DELAY\u{1}{DELAY_LEVEL}\u{2}");
         self.sent(address, 0, &format!("{name}-delayed"), &delayed)
             .await;
@@ -355,6 +358,7 @@ impl MixedCluster {
                     .pull(address, TOPIC, queue, offset, 32)
                     .await
                     .unwrap();
+
                 offset = header.next_begin_offset;
                 if offset > before {
                     began = Instant::now();
@@ -367,6 +371,7 @@ impl MixedCluster {
                 }
             }
         }
+
         found
     }
 
@@ -388,6 +393,7 @@ impl MixedCluster {
             ends.0.is_some() && ends.0 == ends.1
         })
         .await;
+
         // The queues are filled shortly after the log.
         until("its queues", async || {
             for queue in 0..QUEUES {
@@ -400,6 +406,7 @@ impl MixedCluster {
             true
         })
         .await;
+
         until("its topics and groups", async || {
             let (Ok(one), Ok(other)) = (
                 self.admin.topic_configs(master).await,
@@ -415,6 +422,7 @@ impl MixedCluster {
             };
             let other = other.topic_config_table;
             let copies = copies.subscription_group_table;
+
             // Other topics differ between Apache's broker and ours.
             one.topic_config_table
                 .iter()
@@ -428,6 +436,7 @@ impl MixedCluster {
                     == copies.get(GROUP).map(|g| g.retry_max_times)
         })
         .await;
+
         until("its offsets", async || {
             let one = self.offsets(master).await;
             let other = self.offsets(slave).await;

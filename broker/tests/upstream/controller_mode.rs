@@ -40,6 +40,7 @@ impl ControllerGroup {
             port(&name_server)
         );
         fs::write(&name_server_conf, text).unwrap();
+
         let addresses = [scene.java_address(), scene.java_address()];
         let confs = [0, 1].map(|n| {
             let store = dir.join(format!("node0{n}"));
@@ -58,6 +59,7 @@ impl ControllerGroup {
             fs::write(&conf, text).unwrap();
             conf
         });
+
         Self {
             scene,
             controller,

@@ -36,6 +36,7 @@ async fn run() {
     };
     let only = std::env::args().nth(1).unwrap_or_default();
     let jars = Arc::new(jars);
+
     // Each scenario runs one or two JVMs, so the number of cores limits how many run at the same
     // time.
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
@@ -54,6 +55,7 @@ async fn run() {
         name.contains(&only)
             .then(|| MixedCluster::new(name, number, &jars))
     };
+
     // The longest one begins first.
     if let Some(scene) = scene("a 5.3.3 group in controller mode is taken over and given back") {
         scenarios.push((
@@ -61,12 +63,14 @@ async fn run() {
             in_turn(Box::pin(controller_mode::taken_over(scene))),
         ));
     }
+
     if let Some(scene) = scene("a 5.3.3 group in controller mode moves in and back under load") {
         scenarios.push((
             scene.name.clone(),
             in_turn(Box::pin(controller_mode::moved_under_load(scene))),
         ));
     }
+
     for version in ["4.9.7", "5.3.3"] {
         if let Some(scene) = scene(&format!("our slave follows a {version} master")) {
             scenarios.push((
@@ -81,18 +85,21 @@ async fn run() {
             ));
         }
     }
+
     if let Some(scene) = scene("a 4.9.7 cluster moves with no downtime, as documented") {
         scenarios.push((
             scene.name.clone(),
             in_turn(Box::pin(migration::as_documented(scene))),
         ));
     }
+
     if let Some(scene) = scene("ours and a 5.3.3 broker take over messages that were popped") {
         scenarios.push((
             scene.name.clone(),
             in_turn(Box::pin(pops::taken_over(scene))),
         ));
     }
+
     if let Some(scene) = scene("users of 5.3.3 may do what was recorded, and come to our broker") {
         scenarios.push((
             scene.name.clone(),
@@ -100,6 +107,7 @@ async fn run() {
             tokio::task::spawn_local(users::recorded(scene)),
         ));
     }
+
     let mut passed = 0;
     let mut failed = 0;
     for (name, scenario) in scenarios {
@@ -114,6 +122,7 @@ async fn run() {
             }
         }
     }
+
     println!("{passed} passed, {failed} failed");
     std::process::exit(i32::from(failed > 0));
 }

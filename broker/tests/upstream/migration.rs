@@ -58,6 +58,7 @@ async fn produce(names: String, sent: Arc<ProducerProgress>) {
         let Ok(Some(route)) = admin.topic_route(TOPIC).await else {
             continue;
         };
+
         let open: Vec<_> = route
             .queue_datas
             .iter()
@@ -75,6 +76,7 @@ async fn produce(names: String, sent: Arc<ProducerProgress>) {
         };
         let body = format!("live-{n}-{}", "y".repeat(300));
         let queue = i32::try_from(n).unwrap() / 2 % QUEUES;
+
         match admin.invoke(address, send(TOPIC, queue, &body, "")).await {
             Ok(response) if response.code == response_code::SUCCESS => {
                 let gap = u32::try_from(last.elapsed().as_millis()).unwrap();
@@ -121,6 +123,7 @@ async fn consume(names: String, read: Arc<ConsumerProgress>) {
         let Some(address) = group.and_then(|g| g.broker_addrs.values().next()) else {
             continue;
         };
+
         for queue in 0..QUEUES {
             let at = &mut next[usize::try_from(queue).unwrap()];
             let Ok((messages, header)) = admin.pull(address, TOPIC, queue, *at, 32).await else {
@@ -131,6 +134,7 @@ async fn consume(names: String, read: Arc<ConsumerProgress>) {
                 .fetch_max(silence, Ordering::Relaxed);
             last = Instant::now();
             assert!(header.next_begin_offset >= *at, "sent back from {at}");
+
             *at = header.next_begin_offset;
             for m in messages {
                 let body = String::from_utf8(m.body).unwrap();
@@ -138,6 +142,7 @@ async fn consume(names: String, read: Arc<ConsumerProgress>) {
                 let before = read.found.lock().unwrap().insert(place, body);
                 assert_eq!(before, None, "an offset twice");
             }
+
             let _ = admin
                 .update_consumer_offset(address, GROUP, TOPIC, queue, *at)
                 .await;

@@ -78,6 +78,7 @@ pub(crate) async fn ours_follows(scene: MixedCluster, version: &'static str) -> 
             checked.await.is_ok_and(|offset| offset > Some(0))
         })
         .await;
+
         for (key, value) in [
             ("timerEnableRetryUntilSuccess", "true"),
             ("brokerRole", "SLAVE"),
@@ -89,6 +90,7 @@ pub(crate) async fn ours_follows(scene: MixedCluster, version: &'static str) -> 
                 .await
                 .unwrap();
         }
+
         tokio::time::sleep(CLOSED_FOR).await;
         until("the slave has the whole log", async || {
             scene.end_of_log(&master).await == scene.end_of_log(&slave).await

@@ -33,6 +33,7 @@ impl MixedCluster {
             return Vec::new();
         }
         let field = |name| response.ext(name).unwrap();
+
         // Each entry has the kind of the topic, the queue and its first offset.
         let starts: BTreeMap<&str, &str> = field("startOffsetInfo")
             .split(';')
@@ -59,6 +60,7 @@ impl MixedCluster {
                 } else {
                     TOPIC.to_owned()
                 };
+
                 PoppedMessage {
                     body: String::from_utf8(record.body.to_vec()).unwrap(),
                     fields: [
@@ -184,6 +186,7 @@ async fn behaviour(scene: &MixedCluster, address: &str, name: &str) -> PopBehavi
     admin.set_request_mode(address, &mode).await.unwrap();
     let group = admin.subscription_group(address, name).await.unwrap();
     let mut batches = Vec::new();
+
     for end in [2, 4] {
         for _ in 0..2 {
             // Apache's broker refuses a send that has waited 200 ms for a thread.
@@ -192,6 +195,7 @@ async fn behaviour(scene: &MixedCluster, address: &str, name: &str) -> PopBehavi
             })
             .await;
         }
+
         until("the messages in their queue", async || {
             admin.max_offset(address, name, 0).await.ok() == Some(end)
         })
@@ -206,6 +210,7 @@ async fn behaviour(scene: &MixedCluster, address: &str, name: &str) -> PopBehavi
         })
         .await;
     }
+
     PopBehaviour {
         creates_group: group.is_some(),
         batches,

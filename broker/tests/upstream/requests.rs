@@ -35,6 +35,7 @@ pub(crate) fn users() -> Vec<(UserInfo, AclInfo)> {
         ("owner", &["Topic:own", "Group:own"][..], "All"),
         ("operator", &["Cluster:mixed"], "All"),
     ];
+
     others
         .into_iter()
         .chain(of_actions)
@@ -144,6 +145,7 @@ fn naming(request: i32, topic: &str, group: &str) -> RemotingCommand {
         ("username", "nobody"),
         ("subject", "User:nobody"),
     ];
+
     let names = [
         "brokerName",
         "namespace",
@@ -164,6 +166,7 @@ fn naming(request: i32, topic: &str, group: &str) -> RemotingCommand {
         "bornHost",
         "attemptId",
     ];
+
     let numbers = [
         "queueId",
         "brokerId",
@@ -191,6 +194,7 @@ fn naming(request: i32, topic: &str, group: &str) -> RemotingCommand {
         "index",
         "count",
     ];
+
     let letters = [
         ("a", "producers"),
         ("b", topic),
@@ -205,6 +209,7 @@ fn naming(request: i32, topic: &str, group: &str) -> RemotingCommand {
         ("k", "false"),
         ("m", "false"),
     ];
+
     let has_letters = matches!(
         request,
         code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE | code::SEND_REPLY_MESSAGE_V2
@@ -218,6 +223,7 @@ fn naming(request: i32, topic: &str, group: &str) -> RemotingCommand {
             .chain(numbers.map(|name| (name, "0")))
             .collect()
     };
+
     for (name, value) in fields {
         command = command.with_ext(name, value);
     }

@@ -62,6 +62,7 @@ fn disabled() -> (UserInfo, AclInfo) {
         user_status: Some("disable".to_owned()),
         quota: None,
     };
+
     let policy = |kind: &str, resource: &str, decision: &str, source: &[&str]| PolicyInfo {
         entries: vec![PolicyEntryInfo {
             actions: vec!["Pub".to_owned(), "Sub".to_owned()],
@@ -71,6 +72,7 @@ fn disabled() -> (UserInfo, AclInfo) {
         }],
         policy_type: Some(kind.to_owned()),
     };
+
     let policies = vec![
         policy(
             "Custom",
@@ -80,6 +82,7 @@ fn disabled() -> (UserInfo, AclInfo) {
         ),
         policy("Default", "Group:*", "Allow", &[]),
     ];
+
     let subject = Some("User:disabled".to_owned());
     (user, AclInfo { policies, subject })
 }
@@ -186,6 +189,7 @@ pub(crate) async fn recorded(scene: MixedCluster) -> String {
             }
             response
         });
+
         let responses: Vec<_> = responses.buffered(AT_ONCE).collect().await;
         let is_unknown = |response: &Option<RemotingCommand>| {
             let code = response.as_ref().map(|response| response.code);

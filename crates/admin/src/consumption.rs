@@ -420,6 +420,7 @@ mod tests {
         assert_eq!(state(&done, &[SCHEDULE_TOPIC, RETRIES]), ConsumedAfterRetry);
         assert_eq!(state(&done, &[RETRIES, SCHEDULE_TOPIC]), Retrying);
         assert_eq!(state(&done, &[RETRIES, "%DLQ%g"]), DeadLetter);
+
         // An earlier message that is not acknowledged holds the offset of a group that pops.
         assert_eq!(state(&[("T", 0, 9)], &["%DLQ%g"]), DeadLetter);
         // The page of a retry itself.

@@ -468,6 +468,7 @@ mod tests {
             last_consume_timestamp: NOW,
             ..ProcessQueueInfo::default()
         };
+
         ConsumerRunningInfo {
             properties: BTreeMap::from([(
                 "PROP_CONSUME_TYPE".to_owned(),
@@ -662,17 +663,20 @@ mod tests {
             );
             [("c1", Some(info))]
         };
+
         let still = [queue(0, 9, Some(false))];
         assert_eq!(
             reasons(&with(true, &|q| q.locked = false), &still),
             ["locked"]
         );
         assert_eq!(reasons(&with(true, &|_| ()), &still), ["retryingTheSame"]);
+
         let hanging = |q: &mut ProcessQueueInfo| {
             q.cached_msg_count = 3;
             q.last_consume_timestamp = NOW - 90_000;
         };
         assert_eq!(reasons(&with(false, &hanging), &still), ["blocked"]);
+
         let asleep = |q: &mut ProcessQueueInfo| q.last_pull_timestamp = NOW - 90_000;
         assert_eq!(reasons(&with(false, &asleep), &still), ["paused"]);
         // Nothing to read: a queue that is not asked for is no problem. Failed messages wait in

@@ -135,6 +135,7 @@ mod tests {
             pages.add(page(2, &["d"], Some(3))),
             MetadataPagingStep::Done
         );
+
         let (version, rows) = pages.into_rows();
         assert_eq!(version.counter, 2);
         assert_eq!(rows.into_keys().collect::<Vec<_>>(), ["a", "c", "d"]);

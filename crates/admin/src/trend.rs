@@ -373,6 +373,7 @@ mod tests {
             ("constant lag", |s| 9_000 + 100 * s, |s| 100 * s),
             ("barely catching up", |s| 9_000 + 100 * s, |s| 101 * s),
         ];
+
         for (name, produced, consumed) in cases {
             for (every, phase) in schedules() {
                 let paces = paces(every, phase, produced, consumed);
@@ -380,6 +381,7 @@ mod tests {
                 assert!(!is_bad, "{name}, {every}, {phase}: {paces:?}");
             }
         }
+
         let burst = paces(
             4,
             0,

@@ -328,6 +328,7 @@ mod tests {
                 assert!(warning.contains(part), "{line:?}: {warning}");
             }
         }
+
         let (_, _, namesrv) = read_words(&["-Drocketmq.namesrv.addr=a:9876"]);
         assert_eq!(namesrv.as_deref(), Some("a:9876"));
         let words = ["mqbroker", "-Dother=1 -Dtls.server.mode=enforcing"].map(OsString::from);

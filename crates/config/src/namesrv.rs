@@ -480,6 +480,7 @@ mod tests {
                 .0
                 .support_acting_master
         );
+
         for key in [
             "kvConfigPath",
             "configStorePath",
@@ -493,6 +494,7 @@ mod tests {
                 "{key}"
             );
         }
+
         assert_eq!(
             update("listenPort=1").unwrap_err(),
             ConfigUpdateError::Static("listenPort".to_owned())

@@ -244,6 +244,7 @@ mod tests {
             let expected = StartCommandError::NeedsShell(part.to_owned());
             assert_eq!(unwrapped(line), Err(expected), "{line}");
         }
+
         assert_eq!(
             unwrapped("sh -c 'sh mqnamesrv & sh mqbroker'"),
             Err(StartCommandError::SeveralPrograms)

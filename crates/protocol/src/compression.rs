@@ -116,6 +116,7 @@ mod tests {
         let mut lz4 = FrameEncoder::with_frame_info(blocks, Vec::new());
         lz4.write_all(&content).unwrap();
         let level = ruzstd::encoding::CompressionLevel::Fastest;
+
         for (flag, body) in [
             (0x300, zlib.finish().unwrap()),
             (0x100, lz4.finish().unwrap()),

@@ -77,12 +77,14 @@ proptest! {
             "serializeTypeCurrentRPC": "JSON",
         });
         let mut written = if pretty { serde_json::to_string_pretty(&value) } else { serde_json::to_string(&value) }.unwrap();
+
         if ascii {
             // Some programs escape everything except ASCII, with surrogate pairs.
             written = written.chars().map(|letter| if letter.is_ascii() { letter.to_string() } else {
                 letter.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04X}")).collect()
             }).collect();
         }
+
         let view = json(&written);
         let read = RemotingCommand::from_view(&view, command.serialize_type, command.body.clone());
         prop_assert_eq!(read, command.clone());
@@ -122,6 +124,7 @@ proptest! {
             RemotingCommand::request(request_code::SEND_MESSAGE).with_header(&full),
             RemotingCommand::request(request_code::SEND_MESSAGE_V2).with_header(&letters),
         ];
+
         for request in &mut requests {
             if binary { request.serialize_type = SerializeType::RocketMq; }
             let frame = request.to_frame();
@@ -140,6 +143,7 @@ proptest! {
             read.properties.append_to(&mut appended);
             prop_assert_eq!(&appended[6..], properties.as_bytes());
         }
+
         let again: SendMessageRequestHeader = requests[0].header().unwrap();
         prop_assert_eq!(again, full);
         let again: SendMessageRequestHeaderV2 = requests[1].header().unwrap();
@@ -196,6 +200,7 @@ fn the_header_is_read_as_leniently_as_upstream_reads_it() {
     assert_eq!(view.language, LanguageCode::Go);
     assert_eq!(view.remark(), None);
     assert!(view.is_oneway() && !view.is_response());
+
     let ext: Vec<_> = view
         .ext()
         .map(|(key, value)| format!("{}={}", key.to_cow(), value.to_cow()))
@@ -419,6 +424,7 @@ fn a_code_that_the_binary_header_cannot_hold_goes_out_as_json() {
 fn header_cost() {
     const ROUNDS: u32 = 1_000_000;
     let header = br#"{"code":310,"extFields":{"a":"benchmark_producer","b":"BenchmarkTest","c":"TBW102","d":"4","e":"3","f":"0","g":"1795223799704","h":"0","i":"UNIQ_KEY\u00017F000001A2C8251A69D7012345670000\u0002WAIT\u0001true\u0002","j":"0","k":"false","m":"false","n":"broker-a"},"flag":0,"language":"JAVA","opaque":123456,"serializeTypeCurrentRPC":"JSON","version":409}"#;
+
     /// CPU time of this thread in nanoseconds.
     fn on_cpu() -> u64 {
         let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
@@ -432,6 +438,7 @@ fn header_cost() {
         println!("{what}: {} ns", (on_cpu() - started) / u64::from(ROUNDS));
     };
     let mut properties = Vec::new();
+
     println!("{} bytes", header.len());
     measure("view", &mut || {
         let view =
@@ -445,6 +452,7 @@ fn header_cost() {
     measure("send header", &mut || {
         std::hint::black_box(SendHeader::parse(std::hint::black_box(&view)).unwrap());
     });
+
     measure("all, with properties", &mut || {
         let view =
             RemotingHeaderView::parse(SerializeType::Json, std::hint::black_box(header)).unwrap();
@@ -453,6 +461,7 @@ fn header_cost() {
         send.properties.append_to(&mut properties);
         std::hint::black_box((&send, &properties));
     });
+
     let mut out = BytesMut::with_capacity(1024);
     measure("answer", &mut || {
         out.clear();
@@ -492,6 +501,7 @@ fn the_template_of_a_send_answer_says_what_the_general_encoder_says() {
             3,
             1 << 40,
         );
+
         let response = SendResponse {
             opaque: -7,
             serialize_type: SerializeType::Json,
@@ -506,6 +516,7 @@ fn the_template_of_a_send_answer_says_what_the_general_encoder_says() {
             trace_on,
         };
         encode_send_response(&mut general, &response);
+
         assert_eq!(
             RemotingCommand::decode(&short[4..]),
             RemotingCommand::decode(&general[4..])

@@ -86,6 +86,7 @@ fn frames() -> Vec<RecordedFrame> {
             });
         }
     }
+
     assert!(frames.len() > 1500);
     frames
 }
@@ -116,6 +117,7 @@ fn every_frame_decodes_to_what_was_recorded_and_back() {
             header["version"].as_i64().unwrap() as i32,
             "{place}"
         );
+
         let language = match &header["language"] {
             Value::String(name) => LanguageCode::from_name(name),
             number => LanguageCode::from_number(number.as_i64().unwrap()),
@@ -139,18 +141,21 @@ fn every_frame_decodes_to_what_was_recorded_and_back() {
             let length = frame.recorded["body_bytes"].as_u64().unwrap_or(0);
             assert_eq!(command.body.len() as u64, length, "{place}");
         }
+
         let again = command.to_frame();
         assert_eq!(
             RemotingCommand::decode(&again[4..]).unwrap(),
             command,
             "{place}"
         );
+
         // The other header format must give the same command.
         let mut other = command.clone();
         other.serialize_type = match command.serialize_type {
             SerializeType::Json => SerializeType::RocketMq,
             SerializeType::RocketMq => SerializeType::Json,
         };
+
         // A binary header cannot distinguish an empty remark from a missing one.
         other.remark = other.remark.filter(|remark| !remark.is_empty());
         let mut read = RemotingCommand::decode(&other.to_frame()[4..]).unwrap();
@@ -169,6 +174,7 @@ fn the_scanners_read_the_recorded_values() {
         let view = RemotingHeaderView::parse(kind, header).unwrap();
         let ext = frame.recorded_ext();
         assert_eq!(view.ext().count(), ext.len(), "{place}");
+
         for (key, value) in &ext {
             assert_eq!(
                 view.ext_get(key).as_deref(),
@@ -176,6 +182,7 @@ fn the_scanners_read_the_recorded_values() {
                 "{place}"
             );
         }
+
         let field = |name: &str| ext.get(name).map(String::as_str);
         let number = |name: &str| field(name).map(|text| text.parse::<i64>().unwrap());
         match frame.code {
@@ -286,6 +293,7 @@ fn the_scanners_read_the_recorded_values() {
             _ => {}
         }
     }
+
     assert!(sends > 50 && pulls > 20, "{sends} sends, {pulls} pulls");
 }
 
@@ -333,6 +341,7 @@ fn the_header_structs_know_the_recorded_fields() {
             }
         };
     }
+
     for frame in &frames() {
         check! { frame,
             SEND_MESSAGE => SendMessageRequestHeader, SendMessageResponseHeader;
@@ -403,6 +412,7 @@ fn the_header_structs_know_the_recorded_fields() {
             RESET_MASTER_FLUSH_OFFSET => ResetMasterFlushOffsetHeader;
         }
     }
+
     assert_eq!(checked.len(), 66, "{checked:?}");
 }
 
@@ -485,6 +495,7 @@ fn the_body_structs_keep_the_recorded_bodies() {
             })*
         };
     }
+
     for frame in &frames() {
         let recorded = frame.recorded["body"].as_str().unwrap_or_default();
         if !recorded.starts_with('{') {
@@ -547,6 +558,7 @@ fn the_body_structs_keep_the_recorded_bodies() {
             GET_BROKER_HA_STATUS response HARuntimeInfo;
         }
     }
+
     assert_eq!(checked.len(), 53, "{checked:?}");
 }
 
@@ -567,6 +579,7 @@ fn recorded_records_and_batches_are_encoded_again_byte_for_byte() {
             code::CONSUME_MESSAGE_DIRECTLY => frame.is_request,
             _ => false,
         };
+
         if holds_records {
             let mut again = Vec::new();
             for record in records(&body) {
@@ -581,6 +594,7 @@ fn recorded_records_and_batches_are_encoded_again_byte_for_byte() {
             }
             assert_eq!(again, body, "{}", frame.place);
         }
+
         if frame.is_request && frame.code == code::SEND_BATCH_MESSAGE {
             let messages: Result<Vec<BatchMessage<'_>>, _> = batch_messages(&body).collect();
             let messages = messages.unwrap();
@@ -593,6 +607,7 @@ fn recorded_records_and_batches_are_encoded_again_byte_for_byte() {
             batches += 1;
         }
     }
+
     assert!(
         found > 30 && batches > 5,
         "{found} records, {batches} batches"

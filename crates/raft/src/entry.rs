@@ -529,6 +529,7 @@ mod tests {
                 None
             );
         }
+
         assert_eq!(
             RaftMembershipChange::decode(&[9, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0]),
             None

@@ -178,6 +178,7 @@ mod tests {
             gate.stamp(RaftEntryKind::Records, 0, 10),
             Err(RaftProposalRejection::NotLeader)
         );
+
         gate.open(3, 8);
         let first = gate.stamp(RaftEntryKind::Records, 48, 100).unwrap();
         assert_eq!(
@@ -190,11 +191,13 @@ mod tests {
                 .unwrap()
                 .must_wake_raft_thread
         );
+
         gate.close(RaftProposalRejection::Paused);
         assert_eq!(
             gate.stamp(RaftEntryKind::Records, 248, 100),
             Err(RaftProposalRejection::Paused)
         );
+
         let mut frames = Vec::new();
         gate.take(&mut frames);
         assert_eq!(frames.iter().map(|d| d.index).collect::<Vec<_>>(), [8, 9]);

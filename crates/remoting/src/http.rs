@@ -517,6 +517,7 @@ mod tests {
             stream
         });
         let metrics = std::thread::spawn(move || get(address, "/metrics"));
+
         heard.recv().unwrap();
         assert_eq!(get(address, "/livez").0, "200");
         drop((scrapers, hangs));

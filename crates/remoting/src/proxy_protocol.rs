@@ -163,11 +163,13 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         });
+
         let trusted: TrustedProxies = trusted.parse().unwrap();
         let address = trusted.client_address(&mut stream, peer).await?;
         let mut rest = Vec::new();
         stream.read_to_end(&mut rest).await.unwrap();
         assert_eq!(rest, REST);
+
         Some(if address == peer {
             "peer".to_owned()
         } else {
@@ -201,6 +203,7 @@ mod tests {
             let found = client("10.0.0.1", header).await;
             assert_eq!(found.as_deref(), expected.map(|_| "peer"), "{header:?}");
         }
+
         assert!("10.0.0.*".parse::<TrustedProxies>().is_err());
     }
 

@@ -206,6 +206,7 @@ mod tests {
             resolver.lookup("broker.test:10911").await.unwrap(),
             ["127.0.0.7:10911".parse().unwrap()]
         );
+
         std::fs::write(&path, "127.0.0.8 broker.test\n127.0.0.9 broker.test\n").unwrap();
         assert_eq!(
             resolver

@@ -270,13 +270,16 @@ mod tests {
             credentials("12345678").sign(&mut request);
             assert!(is_valid(&request.to_frame(), "12345678"));
             assert!(!is_valid(&request.to_frame(), "12345679"));
+
             let mut other = request.clone();
             other.body = (&b"bodY"[..]).into();
             assert!(!is_valid(&other.to_frame(), "12345678"), "another body");
             let other = request.clone().with_ext("b", "other");
             assert!(!is_valid(&other.to_frame(), "12345678"), "another topic");
+
             let other = request.clone().with_ext("z", "1");
             assert!(!is_valid(&other.to_frame(), "12345678"), "a field more");
+
             // This one is added by old clients after they have signed.
             let other = request.clone().with_ext("_UNIQUE_KEY_QUERY", "true");
             assert!(is_valid(&other.to_frame(), "12345678"));

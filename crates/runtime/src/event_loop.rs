@@ -283,11 +283,13 @@ mod tests {
                 blocked.recv().unwrap();
                 done.send(()).unwrap();
             };
+
             if is_stuck_in_loop {
                 event_loop.spawn(stuck);
             } else {
                 tokio::spawn(stuck);
             }
+
             event_loop.spawn(async move {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 unblock.send(()).unwrap();

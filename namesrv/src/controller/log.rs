@@ -358,6 +358,7 @@ mod tests {
             memberships_by_start_index: vec![(0, Membership::of_voters([(1, String::new())]))],
         };
         file.save(&state).unwrap();
+
         for frame in frames {
             let entry = RaftEntryDescriptor {
                 index: log.last_index() + 1,
@@ -369,6 +370,7 @@ mod tests {
             assert!(log.verify(&entry, frame.as_bytes()));
             log.append(&entry, frame.as_bytes()).unwrap();
         }
+
         assert_eq!(log.persisted(), 0);
         log.sync().unwrap();
         log

@@ -119,6 +119,7 @@ fn a_master_brings_its_topics_and_a_slave_learns_its_master() {
         broker("b", 0, "1:1", &["T"]).into(&mut routes),
         Ok(RegisterBrokerResult::default())
     );
+
     let slave = broker("b", 1, "2:1", &["T", "slave only"])
         .into(&mut routes)
         .unwrap();
@@ -129,6 +130,7 @@ fn a_master_brings_its_topics_and_a_slave_learns_its_master() {
         ),
         (Some("1:1"), Some("1:1-ha"))
     );
+
     let found = route(&routes, "T").unwrap();
     assert_eq!(found.queue_datas.len(), 1);
     assert_eq!(
@@ -175,6 +177,7 @@ fn an_id_held_with_a_greater_state_version_is_not_taken_over() {
     assert_eq!(addrs(&routes, "b"), vec![(0, "new:1".to_owned())]);
     assert!(route(&routes, "U").is_none());
     assert_eq!(routes.data_version("c", "old:1"), None);
+
     broker("b", 0, "old:1", &["T"])
         .state_version(3)
         .into(&mut routes)
@@ -204,6 +207,7 @@ fn a_lone_topic_of_an_unknown_broker_is_refused_and_of_a_known_one_taken() {
         }
     );
     assert!(routes.cluster_info().cluster_addr_table.is_empty());
+
     broker("b", 0, "1:1", &[])
         .perm("X", 6)
         .into(&mut routes)
@@ -227,6 +231,7 @@ fn entries_change_only_with_the_data_version_or_when_unknown() {
         4,
         "an unchanged version does not bring the permission back"
     );
+
     broker("b", 0, "1:1", &["T", "U"])
         .into(&mut routes)
         .unwrap();
@@ -235,11 +240,13 @@ fn entries_change_only_with_the_data_version_or_when_unknown() {
         (4, 6),
         "an unknown topic is taken all the same"
     );
+
     broker("b", 0, "1:1", &["T", "U"])
         .version(2)
         .into(&mut routes)
         .unwrap();
     assert_eq!(perm(&routes, "T"), 6);
+
     routes.wipe_write_perm("b");
     assert_eq!(routes.add_write_perm("b"), 3);
     assert_eq!(perm(&routes, "T"), 6);
@@ -281,6 +288,7 @@ fn only_a_whole_table_deletes_topics_and_only_when_asked() {
         .version(2)
         .into_with(&mut routes, delete)
         .unwrap();
+
     assert!(
         route(&routes, "U").is_some(),
         "an increment deletes nothing"
@@ -290,6 +298,7 @@ fn only_a_whole_table_deletes_topics_and_only_when_asked() {
         .into(&mut routes)
         .unwrap();
     assert!(route(&routes, "U").is_some(), "switched off");
+
     broker("a", 0, "1:1", &["V"])
         .version(4)
         .into_with(&mut routes, delete)
@@ -312,6 +321,7 @@ fn a_whole_table_in_parts_deletes_what_lies_between_their_names() {
     broker("a", 0, "1:1", &["A", "B", "X", "Y"])
         .into_with(&mut routes, delete)
         .unwrap();
+
     let part = |after: Option<&str>, up_to: Option<&str>, topics: &[&str], version: i64| {
         let mut part = broker("a", 0, "1:1", topics).version(version);
         part.0.topics.retain(|t, _| topics.contains(&t.as_str()));
@@ -324,12 +334,14 @@ fn a_whole_table_in_parts_deletes_what_lies_between_their_names() {
     part(None, Some("B"), &["B"], -1)
         .into_with(&mut routes, delete)
         .unwrap();
+
     let known = |routes: &RouteInfoManager| routes.all_topics().into_iter().collect::<Vec<_>>();
     assert_eq!(known(&routes), ["B", "SELF_TEST_TOPIC", "X", "Y"]);
     part(Some("B"), None, &["SELF_TEST_TOPIC", "X", "Z"], 2)
         .into_with(&mut routes, delete)
         .unwrap();
     assert_eq!(known(&routes), ["B", "SELF_TEST_TOPIC", "X", "Z"]);
+
     // An invalid range, as a foreign program could send it.
     part(Some("Z"), Some("A"), &["B"], 3)
         .into_with(&mut routes, delete)
@@ -354,6 +366,7 @@ fn the_last_address_takes_the_broker_its_cluster_and_its_topics_along() {
         6,
         "without acting master the permission stays"
     );
+
     leave(&mut routes, "b", 1, "2:1");
     assert!(route(&routes, "T").is_none());
     assert_eq!(routes.cluster_info(), ClusterInfo::default());
@@ -372,6 +385,7 @@ fn a_batch_that_empties_a_group_leaves_nothing_behind() {
             .into(&mut routes)
             .unwrap();
     }
+
     let all: Vec<_> = [(0, "1:1"), (1, "2:1")]
         .map(|(id, addr)| BrokerUnregistration {
             cluster: "c".into(),
@@ -382,6 +396,7 @@ fn a_batch_that_empties_a_group_leaves_nothing_behind() {
         })
         .to_vec();
     assert_eq!(routes.unregister(&all), vec![]);
+
     routes.check_invariants();
     assert_eq!(
         routes.sizes(),
@@ -411,6 +426,7 @@ fn an_acting_master_may_be_read_from_but_not_written_to() {
         .into(&mut routes)
         .unwrap();
     leave(&mut routes, "b", 0, "1:1");
+
     assert_eq!(perm(&routes, "T"), 4);
     let shown = routes.pickup_topic_route_data("T", show).unwrap();
     assert_eq!(
@@ -421,6 +437,7 @@ fn an_acting_master_may_be_read_from_but_not_written_to() {
         route(&routes, "T").unwrap().broker_datas[0].broker_addrs,
         BTreeMap::from([(1, "2:1".to_owned())])
     );
+
     let hidden = routes
         .pickup_topic_route_data("rmq_sys_SYNC_BROKER_MEMBER_b", show)
         .unwrap();
@@ -428,6 +445,7 @@ fn an_acting_master_may_be_read_from_but_not_written_to() {
         hidden.broker_datas[0].broker_addrs,
         BTreeMap::from([(1, "2:1".to_owned())])
     );
+
     broker("b", 1, "2:1", &["T", "U"])
         .acting()
         .version(9)
@@ -543,6 +561,7 @@ fn a_changed_smallest_id_is_told_to_the_others() {
     );
     assert_eq!(came.ha_broker_addr.as_deref(), Some("1:1-ha"));
     assert!(leave(&mut routes, "b", 2, "3:1").is_empty());
+
     let left = leave(&mut routes, "b", 0, "1:1").pop().unwrap();
     assert_eq!(
         (
@@ -567,6 +586,7 @@ fn topic_lists() {
             },
         );
     }
+
     a.into(&mut routes).unwrap();
     let mut b = broker("b", 0, "2:1", &["other"]);
     b.0.cluster = "d".to_owned();
@@ -578,6 +598,7 @@ fn topic_lists() {
     );
     assert_eq!(list(routes.topics_of_cluster("d")), "SELF_TEST_TOPIC other");
     assert_eq!(list(routes.topics_of_cluster("nobody")), "");
+
     let (system, addr) = routes.system_topics();
     assert_eq!(
         (list(system).as_str(), addr.as_deref()),
@@ -586,11 +607,13 @@ fn topic_lists() {
     assert_eq!(list(routes.unit_topics()), "both unit");
     assert_eq!(list(routes.unit_sub_topics()), "both sub");
     assert_eq!(list(routes.unit_sub_un_unit_topics()), "sub");
+
     routes.delete_topic("SELF_TEST_TOPIC", Some("d"));
     assert_eq!(
         route(&routes, "SELF_TEST_TOPIC").unwrap().queue_datas.len(),
         1
     );
+
     routes.delete_topic("SELF_TEST_TOPIC", None);
     assert!(route(&routes, "SELF_TEST_TOPIC").is_none());
 }
@@ -604,6 +627,7 @@ fn a_single_topic_registration_takes_only_known_brokers() {
         perm: 6,
         ..QueueData::default()
     };
+
     routes
         .register_topic(
             "N",
@@ -619,6 +643,7 @@ fn a_single_topic_registration_takes_only_known_brokers() {
         )
         .unwrap();
     routes.check_invariants();
+
     assert_eq!(route(&routes, "N").unwrap().queue_datas.len(), 1);
     assert!(route(&routes, "M").is_none());
 }
@@ -642,6 +667,7 @@ fn filter_servers_and_static_mappings_are_kept() {
         Some(&vec!["f:1".to_owned()])
     );
     assert!(found.topic_queue_mapping_by_broker.is_some());
+
     leave(&mut routes, "b", 0, "1:1");
     broker("b", 0, "1:1", &["T"]).into(&mut routes).unwrap();
     assert!(route(&routes, "T").unwrap().filter_server_table.is_empty());
@@ -688,6 +714,7 @@ fn a_living_broker_that_loses_its_place_to_another_one_is_named() {
     assert_eq!(replaced(&mut routes, broker("b", 0, "one", &["T"])), None);
     assert_eq!(replaced(&mut routes, broker("b", 0, "one", &["T"])), None);
     assert_eq!(replaced(&mut routes, broker("b", 1, "slave", &["T"])), None);
+
     let other = broker("b", 0, "two", &["T"]);
     assert_eq!(replaced(&mut routes, other).as_deref(), Some("one"));
     // A new leader has a higher state version, and a broker that left has no place to lose.
@@ -698,6 +725,7 @@ fn a_living_broker_that_loses_its_place_to_another_one_is_named() {
         ),
         None
     );
+
     leave(&mut routes, "b", 0, "leader");
     assert_eq!(replaced(&mut routes, broker("b", 0, "next", &["T"])), None);
 }

@@ -90,6 +90,7 @@ impl TestController {
             .map(|(k, at)| format!("n{k}-{at}"))
             .collect();
         let mut peers = Vec::new();
+
         for (k, address) in addresses.into_iter().enumerate() {
             let directory = tempfile::tempdir().unwrap();
             let mut config = NamesrvConfig {
@@ -110,6 +111,7 @@ impl TestController {
             peer.start().await;
             peers.push(peer);
         }
+
         Self { peers }
     }
 
@@ -198,6 +200,7 @@ impl TestMember {
         let answer: ReplicaHeartbeatResponse = answered.await.json().unwrap();
         let row = answer.state?;
         let report = &mut self.report;
+
         if report.seen_epoch != row.epoch {
             report.activity = if row.master == report.id {
                 ReplicaActivityInEpoch::Leading
@@ -205,6 +208,7 @@ impl TestMember {
                 ReplicaActivityInEpoch::Following
             };
         }
+
         if answer.successor.is_some() {
             report.activity = ReplicaActivityInEpoch::Resigned;
         }

@@ -84,11 +84,13 @@ fn registration(name: &str, id: i64, addr: &str, topics: &[&str]) -> RemotingCom
         state_version: 0,
         timestamp: 17,
     };
+
     for topic in topics.iter().chain(&["SELF_TEST_TOPIC"]) {
         body.topic_config_serialize_wrapper
             .topic_config_table
             .insert((*topic).to_owned(), TopicConfig::new(*topic, 4, 6));
     }
+
     let command = RemotingCommand::request(request::REGISTER_BROKER).json_body(&body);
     let crc = crc32fast::hash(&command.body) & 0x7fff_ffff;
     command
@@ -182,11 +184,13 @@ async fn a_wrong_checksum_and_a_lone_topic_are_refused() {
         (reply.code, reply.remark.as_deref()),
         (response::SYSTEM_ERROR, Some("crc32 not match"))
     );
+
     let reply = f.ask(registration("b", 0, "1:1", &[])).await;
     assert_eq!(
         (reply.code, reply.remark.as_deref()),
         (response::SYSTEM_ERROR, Some("register broker failed"))
     );
+
     let mut command = registration("b", 0, "1:1", &["T"]);
     command.body = "{".into();
     command
@@ -236,6 +240,7 @@ async fn data_versions_tell_whether_to_register_again() {
             .with_ext("brokerId", "0")
             .json_body(&version)
     };
+
     let same = DataVersion {
         counter: 1,
         state_version: 0,
@@ -246,6 +251,7 @@ async fn data_versions_tell_whether_to_register_again() {
         (reply.ext("changed"), reply.body.is_empty()),
         (Some("true"), true)
     );
+
     f.ask(registration("b", 0, "1:1", &["T"])).await;
     let reply = f.ask(ask(same)).await;
     assert_eq!(
@@ -343,6 +349,7 @@ async fn configuration_is_shown_changed_and_guarded() {
         f.ask(update("enableAllTopicList=false")).await.code,
         response::SUCCESS
     );
+
     let text = f
         .ask(RemotingCommand::request(request::GET_NAMESRV_CONFIG))
         .await;
@@ -351,6 +358,7 @@ async fn configuration_is_shown_changed_and_guarded() {
             .unwrap()
             .contains("\nenableAllTopicList=false\n")
     );
+
     let list = f
         .ask(RemotingCommand::request(
             request::GET_ALL_TOPIC_LIST_FROM_NAMESERVER,
@@ -368,6 +376,7 @@ async fn configuration_is_shown_changed_and_guarded() {
         f.ask(update("listenPort=1")).await.code,
         response::SYSTEM_ERROR
     );
+
     let unknown = f.ask(update("enableTopicLst=true")).await;
     assert_eq!(unknown.code, response::SUCCESS);
     assert!(
@@ -500,6 +509,7 @@ async fn unknown_codes_are_answered_and_oneway_is_not() {
             Some(" request type 9999 not supported")
         )
     );
+
     f.client
         .oneway(&f.address, RemotingCommand::request(9999))
         .await
@@ -537,6 +547,7 @@ async fn the_default_port_of_probes_keeps_no_other_name_server_from_starting() {
     })
     .await;
     assert_eq!(first.server.http_address().map(|a| a.port()), Some(free));
+
     let second = TestNameServer::start(|c| {
         c.listen_port = free;
         c.http_port = first.server.address().port();
@@ -557,6 +568,7 @@ async fn probes_and_metrics() {
         waiting.starts_with("HTTP/1.1 503") && waiting.contains("no broker has registered yet"),
         "{waiting}"
     );
+
     f.ask(registration("b", 0, "1:1", &["T"])).await;
     assert!(get(http, "/readyz").starts_with("HTTP/1.1 200"));
     let metrics = get(http, "/metrics");
@@ -570,6 +582,7 @@ async fn probes_and_metrics() {
             "{line} is missing in {metrics}"
         );
     }
+
     f.server.shutdown().await;
 }
 
@@ -603,6 +616,7 @@ fn the_program_says_what_scripts_wait_for_and_stops_on_a_signal() {
         ),
     )
     .unwrap();
+
     let mut child = std::process::Command::new(env!("CARGO_BIN_EXE_mqnamesrv"))
         .arg("-c")
         .arg(&conf)
@@ -612,6 +626,7 @@ fn the_program_says_what_scripts_wait_for_and_stops_on_a_signal() {
         .stderr(std::process::Stdio::null())
         .spawn()
         .unwrap();
+
     let mut line = String::new();
     std::io::BufReader::new(child.stdout.take().unwrap())
         .read_line(&mut line)
@@ -620,6 +635,7 @@ fn the_program_says_what_scripts_wait_for_and_stops_on_a_signal() {
         line.starts_with("The Name Server boot success. serializeType=JSON, address 127.0.0.1:"),
         "{line}"
     );
+
     rustix::process::kill_process(
         rustix::process::Pid::from_child(&child),
         rustix::process::Signal::TERM,
@@ -638,6 +654,7 @@ fn the_program_reports_wrong_use_and_failure_differently() {
     };
     assert_eq!(run(&["--nonsense"]).status.code(), Some(2));
     assert_eq!(run(&["-h"]).status.code(), Some(0));
+
     let keys = run(&["--keys"]);
     assert!(keys.status.success() && keys.stdout.starts_with(b"# Keys of `namesrv.conf`"));
     let printed = run(&["-p"]);
@@ -646,6 +663,7 @@ fn the_program_reports_wrong_use_and_failure_differently() {
             .unwrap()
             .contains("listenPort=9876\n")
     );
+
     let missing = run(&["-c", "/nowhere/namesrv.conf"]);
     assert_eq!(missing.status.code(), Some(1));
     let text = String::from_utf8(missing.stderr).unwrap();
@@ -654,6 +672,7 @@ fn the_program_reports_wrong_use_and_failure_differently() {
             && text.lines().count() == 1,
         "{text}"
     );
+
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let directory = tempfile::tempdir().unwrap();
     let conf = directory.path().join("n.conf");
@@ -667,6 +686,7 @@ fn the_program_reports_wrong_use_and_failure_differently() {
         ),
     )
     .unwrap();
+
     let busy = run(&["-c", conf.to_str().unwrap()]);
     assert_eq!(busy.status.code(), Some(1));
     assert!(
@@ -693,6 +713,7 @@ async fn with_auth_peers_only_clients_with_a_certificate_change_anything() {
     })
     .await;
     assert_eq!(fixture.route("T").await.code, response::TOPIC_NOT_EXIST);
+
     let changes = [
         request::REGISTER_BROKER,
         request::UNREGISTER_BROKER,
@@ -710,6 +731,7 @@ async fn with_auth_peers_only_clients_with_a_certificate_change_anything() {
         let refused = fixture.ask(RemotingCommand::request(code)).await;
         assert_eq!(refused.code, response::NO_PERMISSION, "{code}");
     }
+
     let pem = remoting::tls::ClientTlsPemBundle {
         certificate: identity.cert.pem(),
         key: identity.signing_key.serialize_pem(),

@@ -176,6 +176,7 @@ mod tests {
             .map(|t| (&*t.group, t.pod.as_deref()))
             .collect();
         assert_eq!(found, [("a", Some("a1")), ("b", None)]);
+
         for (cluster, sentence) in [
             (None, "there is no RocketCluster demo"),
             (
@@ -211,6 +212,7 @@ mod tests {
         assert_eq!(status.conditions[0].message, "b0: no bucket");
         assert_eq!(status.conditions[1].type_, "Reconciling");
         assert_eq!((status.broker_groups.len(), status.completed_at), (1, None));
+
         let status = status_from_progress(
             &one,
             &[(target("a"), done.clone()), (target("b"), done)],

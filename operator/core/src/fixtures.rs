@@ -28,6 +28,7 @@ pub(crate) fn healthy(cluster: &ValidatedClusterSpec) -> ObservedCluster {
         name_server_ip: Some("10.96.0.9".to_owned()),
         ..ObservedCluster::default()
     };
+
     for set in &mut observed.stateful_sets {
         set.metadata.generation = Some(1);
         set.status = Some(
@@ -37,6 +38,7 @@ pub(crate) fn healthy(cluster: &ValidatedClusterSpec) -> ObservedCluster {
             .unwrap(),
         );
     }
+
     for wanted in desired_pods(cluster) {
         let file = objects.config_of(&wanted.pod).unwrap();
         let template = &objects.records[&wanted.stateful_set].applied.template;
@@ -63,5 +65,6 @@ pub(crate) fn healthy(cluster: &ValidatedClusterSpec) -> ObservedCluster {
             ..ObservedPod::default()
         });
     }
+
     observed
 }

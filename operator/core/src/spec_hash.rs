@@ -212,11 +212,13 @@ mod tests {
         ] {
             assert_eq!(hash_of(same.clone()), plain, "{same}");
         }
+
         let brokers_only = hash_of(
             json!({"mode": "multi-master", "broker": {"config": {"flushDiskType": "SYNC_FLUSH"}}}),
         );
         assert_eq!(brokers_only.name_server, plain.name_server);
         assert_ne!(brokers_only.broker, plain.broker);
+
         let unspread = json!({"pod": {"topologySpreadConstraints": []}});
         let unspread = hash_of(json!({"mode": "multi-master", "broker": unspread}));
         assert_ne!(unspread.broker, plain.broker);

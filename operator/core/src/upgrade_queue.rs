@@ -230,6 +230,7 @@ mod tests {
         let night = window(
             json!({"days": ["Sat"], "start": "22:00", "duration": "4h", "timeZone": "Europe/Berlin"}),
         );
+
         // 2026-12-19 is a Saturday. Berlin is one hour ahead of UTC in winter and two in summer.
         for (time, open) in [
             ("2026-12-19T20:59:59Z", false),
@@ -242,6 +243,7 @@ mod tests {
         ] {
             assert_eq!(is_open(&night, at(time)), open, "{time}");
         }
+
         assert_eq!(
             next_start(&night, at("2026-12-19T21:00:00Z")),
             Some(at("2026-12-26T21:00:00Z"))
@@ -271,6 +273,7 @@ mod tests {
         let all = [queue_entry("a", waits, "2"), queue_entry("b", waits, "2")];
         assert_eq!(says("a", &all), None);
         assert_eq!(says("b", &all).unwrap(), "shop/a comes first");
+
         // Nobody begins before the clusters in front were looked at, and while another is being
         // updated.
         let all = [queue_entry("a", None, "1"), queue_entry("b", waits, "2")];
@@ -280,6 +283,7 @@ mod tests {
             queue_entry("b", Some(UPDATING), "2"),
         ];
         assert_eq!(says("a", &all).unwrap(), "shop/b is being updated");
+
         // Whoever waits for something else lets the others pass.
         let all = [
             queue_entry("a", Some("Manual"), "2"),

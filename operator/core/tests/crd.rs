@@ -34,6 +34,7 @@ fn every_string_and_list_of_ours_is_bounded() {
         if kind == Some("array") && schema["maxItems"].is_null() {
             missing.push(path.to_owned());
         }
+
         for (name, property) in schema["properties"].as_object().into_iter().flatten() {
             // Types of Kubernetes itself have no bounds of their own, and none of our rules looks
             // into them.
@@ -53,18 +54,22 @@ fn every_string_and_list_of_ours_is_bounded() {
                 "projected",
                 "csi",
             ];
+
             let sources = ["configMap", "secret", "emptyDir", "persistentVolumeClaim"];
             if !embedded.contains(&name.as_str()) && !sources.contains(&name.as_str()) {
                 walk(&format!("{path}.{name}"), property, missing);
             }
         }
+
         walk_in(path, &schema["items"], missing);
     }
+
     fn walk_in(path: &str, items: &serde_json::Value, missing: &mut Vec<String>) {
         if items.is_object() {
             walk(&format!("{path}[]"), items, missing);
         }
     }
+
     for crd in api::crds() {
         let crd = serde_json::to_value(&crd).unwrap();
         let spec = &crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"];
@@ -103,6 +108,7 @@ fn exactly_the_objects_that_turn_a_feature_on_are_atomic() {
             validated.spec_hash.clear();
             validated
         };
+
         for (name, field) in schema["properties"].as_object().into_iter().flatten() {
             let is_embedded = ["resources", "affinity"].contains(&name.as_str());
             if is_embedded || !field["properties"].is_object() {
@@ -124,6 +130,7 @@ fn exactly_the_objects_that_turn_a_feature_on_are_atomic() {
             walk(&path, field, &with, atomic);
         }
     }
+
     let schema = json!(api::crds()[0].spec.versions[0].schema);
     let schema = &schema["openAPIV3Schema"]["properties"]["spec"];
     let mut atomic = Vec::new();
@@ -155,6 +162,7 @@ fn every_list_in_a_status_has_a_key_and_a_bound() {
             walk(&format!("{path}.{name}"), property, wrong);
         }
     }
+
     for crd in api::crds() {
         let kind = crd.spec.names.kind.clone();
         let crd = serde_json::to_value(&crd).unwrap();

@@ -652,6 +652,7 @@ mod tests {
             .entry("broker-0".to_owned())
             .or_default();
         group.broker_addrs.insert(2, "10.96.0.7:10911".to_owned());
+
         let mut target = BrokerToInspect {
             pod: "demo-broker-0-1".to_owned(),
             address: "10.0.0.1:10911".to_owned(),
@@ -661,6 +662,7 @@ mod tests {
             registered_address: Some("10.96.0.7:10911".to_owned()),
             agent: None,
         };
+
         for (host, expected) in [
             ("demo-broker-0-1.shop.svc", true),
             ("demo-broker-1-1.shop.svc", false),
@@ -669,6 +671,7 @@ mod tests {
             let values = [("advertisedHost".to_owned(), host.to_owned())].into();
             assert_eq!(is_expected_broker(&values, &target), expected, "{host}");
         }
+
         assert_eq!(registered_broker_id(&table, &target), Some(2));
         target.registered_address = Some("10.96.0.8:10911".to_owned());
         assert_eq!(registered_broker_id(&table, &target), None);

@@ -171,6 +171,7 @@ mod tests {
                 "create Pod demo-broker-0-0 in StatefulSet demo-broker-0 failed error: old",
             ),
         ];
+
         let begin: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let begin = begin.as_second();
         assert_eq!(
@@ -181,6 +182,7 @@ mod tests {
             latest_message("demo-broker-0-1", &events, begin).as_deref(),
             Some("pods \"demo-broker-0-1\" is forbidden: exceeded quota: few")
         );
+
         // Kubernetes has not tried to create this pod yet.
         assert_eq!(
             latest_message("demo-broker-0-2", &events, begin).as_deref(),
@@ -190,6 +192,7 @@ mod tests {
             latest_message("demo-broker-0-0", &events, begin + 3_600),
             None
         );
+
         let own = event("Pod", "10", "MountVolume.SetUp failed for volume \"x\"");
         assert!(
             latest_message("demo-broker-0-0", &[own], begin)

@@ -651,6 +651,7 @@ mod tests {
             failure_reason(&waiting("ErrImagePull", json!("not found"))).unwrap(),
             "ErrImagePull: not found"
         );
+
         let mut crashed = waiting(
             "CrashLoopBackOff",
             json!("back-off 10s restarting failed container"),
@@ -663,6 +664,7 @@ mod tests {
             failure_reason(&crashed).unwrap(),
             "CrashLoopBackOff: /etc/rocketmq/x.conf:3: fileReservedTime=soon: takes a whole number"
         );
+
         let mut status = serde_json::to_value(&crashed.status).unwrap();
         status["containerStatuses"][0]["state"] = json!({"terminated": {"exitCode": 1}});
         assert_eq!(failure_reason(&pod(status)), failure_reason(&crashed));
@@ -676,11 +678,13 @@ mod tests {
             "Unschedulable: 0/3 nodes"
         );
         assert_eq!(failure_reason(&unscheduled("2999-01-01T00:00:00Z")), None);
+
         let init = pod(
             json!({"initContainerStatuses": [{"name": "mesh", "image": "", "imageID": "", "ready": false, "restartCount": 0,
             "state": {"waiting": {"reason": "ImageInspectError"}}}]}),
         );
         assert_eq!(failure_reason(&init).unwrap(), "ImageInspectError");
+
         let evicted = pod(
             json!({"phase": "Failed", "reason": "Evicted", "message": "The node was low on resource: memory."}),
         );

@@ -108,11 +108,13 @@ async fn a_cluster_comes_up() {
             "demo-namesrv-1"
         ]
     );
+
     let writes = fake.state().writes.clone();
     let first = |what: &str| writes.iter().position(|w| w.starts_with(what)).unwrap();
     assert!(first("PATCH serviceaccounts") < first("PATCH configmaps"));
     assert!(first("PATCH configmaps") < first("PATCH services"));
     assert!(first("PATCH services") < first("PATCH statefulsets"));
+
     let cluster = fake.get("rocketclusters", "demo").unwrap();
     let status = &cluster["status"];
     assert_eq!(
@@ -145,6 +147,7 @@ async fn nothing_is_written_when_nothing_changed() {
         reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
+
     // A new process applies all objects once, which changes nothing.
     let versions = fake.normalized_objects();
     reconcile_once(&fake, &fake.context(), "demo")
@@ -199,6 +202,7 @@ async fn orphans_are_swept_and_nobody_elses_objects() {
         "services",
         like("Service", "demo-of-an-older-operator", "uid-of-demo"),
     );
+
     fake.insert(
         "configmaps",
         like(
@@ -207,6 +211,7 @@ async fn orphans_are_swept_and_nobody_elses_objects() {
             "uid-of-an-earlier-demo",
         ),
     );
+
     converge(&fake, &context, "demo").await;
     assert_eq!(fake.get("configmaps", "demo-of-an-older-operator"), None);
     assert_eq!(fake.get("services", "demo-of-an-older-operator"), None);
@@ -265,6 +270,7 @@ async fn a_new_image_rolls_every_pod_one_by_one() {
         "demo",
         json!({"mode": "multi-master", "image": {"tag": "2.0"}}),
     );
+
     // The first reconcile already reports that the change is not done.
     reconcile_once(&fake, &context, "demo").await.unwrap();
     assert_eq!(condition(&fake, "demo", "Progressing").0, "True");
@@ -279,6 +285,7 @@ async fn a_new_image_rolls_every_pod_one_by_one() {
         ]
     );
     assert_eq!(fake.state().worst, 1);
+
     for pod in fake.names("pods") {
         assert!(
             fake.get("pods", &pod).unwrap()["spec"]["containers"][0]["image"]
@@ -287,6 +294,7 @@ async fn a_new_image_rolls_every_pod_one_by_one() {
                 .ends_with(":2.0")
         );
     }
+
     assert_eq!(condition(&fake, "demo", "Ready").0, "True");
     assert!(fake.state().events.iter().any(
         |e| e == "RestartingPod: restarting demo-broker-0-0: its image or pod settings changed"
@@ -306,6 +314,7 @@ async fn a_pod_that_a_budget_protects_stays_until_its_eviction_is_allowed() {
         reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
+
     assert_eq!(fake.state().worst, 0);
     let (status, _, message) = condition(&fake, "demo", "Progressing");
     assert_eq!(status, "True");
@@ -313,6 +322,7 @@ async fn a_pod_that_a_budget_protects_stays_until_its_eviction_is_allowed() {
         message.contains("demo-namesrv-1 is not restarted yet") && message.contains(budget),
         "{message}"
     );
+
     fake.state().evicts_none = None;
     converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Ready").0, "True");
@@ -388,11 +398,13 @@ async fn a_broker_that_is_not_registered_again_holds_the_roll() {
         }
         fake.tick();
     }
+
     assert_eq!(restarts(&fake), ["demo-broker-0-0"]);
     assert_eq!(
         condition(&fake, "demo", "Ready").2,
         "a rolling restart goes on; demo-broker-0-0 is not registered with every name server yet"
     );
+
     fake.state().unregistered.clear();
     converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), ["demo-broker-0-0", "demo-broker-1-0"]);
@@ -453,6 +465,7 @@ async fn a_slave_that_does_not_catch_up_holds_its_master() {
         reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
+
     // This pod is itself outdated and unhealthy, so it restarts. No other pod does.
     assert_eq!(restarts(&fake), ["demo-broker-0-1"]);
     let detail = "a rolling restart goes on; demo-broker-0-1 has not caught up";
@@ -462,6 +475,7 @@ async fn a_slave_that_does_not_catch_up_holds_its_master() {
         (&row["role"], &row["inSync"], &row["ready"]),
         (&json!("Slave"), &json!(false), &json!(false))
     );
+
     fake.state().lag.clear();
     converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake).len(), 4);
@@ -498,8 +512,10 @@ async fn a_master_promises_copies_only_when_there_is_one_and_stops_before_the_la
     assert_eq!(restarts(&fake), ["demo-broker-0-0", "demo-broker-1-0"]);
     let role = |pod: &str| fake.state().values[pod]["brokerRole"].clone();
     assert_eq!(role("demo-broker-0-0"), "SYNC_MASTER");
+
     fake.state().writes.clear();
     fake.user_applies("demo", multi_master());
+
     // The slaves stay until their masters no longer wait for copies.
     reconcile_once(&fake, &context, "demo").await.unwrap();
     fake.tick();
@@ -508,11 +524,13 @@ async fn a_master_promises_copies_only_when_there_is_one_and_stops_before_the_la
         fake.get("statefulsets", "demo-broker-0").unwrap()["spec"]["replicas"],
         2
     );
+
     converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), ["demo-broker-0-0", "demo-broker-1-0"]);
     assert_eq!(role("demo-broker-0-0"), "ASYNC_MASTER");
     assert_eq!(fake.get("pods", "demo-broker-0-1"), None);
     assert_eq!(fake.get("services", "demo-broker-1-1"), None);
+
     let state = fake.state();
     assert_eq!(state.violations, [""; 0]);
     assert_eq!(state.worst_of_group, 1);
@@ -551,6 +569,7 @@ async fn a_group_that_elects_is_restarted_leader_last_and_keeps_its_majority() {
     assert_eq!(status["brokerGroups"][0]["master"], "demo-broker-0-0");
     assert_eq!(status["brokerGroups"][0]["readyReplicas"], 3);
     assert!(status["brokerGroups"][0]["term"].is_number());
+
     // The leader is not the member that the ordinals suggest.
     fake.state()
         .elected
@@ -562,6 +581,7 @@ async fn a_group_that_elects_is_restarted_leader_last_and_keeps_its_majority() {
         dledger(json!({"config": {"flushDiskType": "SYNC_FLUSH"}})),
     );
     converge(&fake, &context, "demo").await;
+
     assert_eq!(
         restarts(&fake),
         ["demo-broker-0-2", "demo-broker-0-0", "demo-broker-0-1"]
@@ -578,6 +598,7 @@ async fn members_come_and_go_one_at_a_time_and_nobody_is_restarted() {
     converge(&fake, &context, "demo").await;
     assert_eq!(fake.state().elected["demo-broker-0"].members.len(), 5);
     assert_eq!(condition(&fake, "demo", "Ready").0, "True");
+
     let took: Vec<String> = fake
         .state()
         .events
@@ -592,6 +613,7 @@ async fn members_come_and_go_one_at_a_time_and_nobody_is_restarted() {
             "ChangingMembers: broker-0 takes n4 in: demo-broker-0-4 joins"
         ]
     );
+
     // The member to remove is the leader, so it transfers its leadership first.
     fake.state()
         .elected
@@ -618,6 +640,7 @@ async fn what_would_break_the_majority_is_refused_with_the_numbers() {
         reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
+
     assert_eq!(fake.state().elected["demo-broker-0"].members.len(), 5);
     let (truth, reason, message) = condition(&fake, "demo", "Degraded");
     assert_eq!((truth.as_str(), reason.as_str()), ("True", "QuorumAtRisk"));
@@ -625,6 +648,7 @@ async fn what_would_break_the_majority_is_refused_with_the_numbers() {
         message,
         "n4 of broker-0 is not removed: 2 of the 4 other members are up and caught up, and 3 are needed"
     );
+
     // A rolling restart of the same group begins with these two members, and restarts none of the
     // other three.
     fake.user_applies(
@@ -635,6 +659,7 @@ async fn what_would_break_the_majority_is_refused_with_the_numbers() {
         reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
+
     assert_eq!(restarts(&fake), ["demo-broker-0-2"]);
     let (truth, reason, message) = condition(&fake, "demo", "Progressing");
     assert_eq!((truth.as_str(), reason.as_str()), ("True", "QuorumAtRisk"));
@@ -644,6 +669,7 @@ async fn what_would_break_the_majority_is_refused_with_the_numbers() {
         ),
         "{message}"
     );
+
     fake.state().lag.clear();
     converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake).len(), 5);
@@ -673,6 +699,7 @@ async fn keys_that_a_running_broker_takes_are_told_and_taken_back_without_a_rest
                 .to_owned()
         )
     );
+
     // If the key is in the spec, a manual change is reverted. If it is removed from the spec, the
     // default is set.
     fake.state()
@@ -682,6 +709,7 @@ async fn keys_that_a_running_broker_takes_are_told_and_taken_back_without_a_rest
         .insert("fileReservedTime".to_owned(), "1".to_owned());
     converge(&fake, &context, "demo").await;
     assert_eq!(value("demo-broker-0-0", "fileReservedTime"), "48");
+
     fake.user_applies("demo", spec(json!({})));
     converge(&fake, &context, "demo").await;
     assert_eq!(value("demo-broker-1-0", "fileReservedTime"), "72");
@@ -724,6 +752,7 @@ async fn a_change_between_kinds_of_logs_changes_nothing() {
         all
     };
     assert_eq!(children(fake.normalized_objects()), children(before));
+
     let (truth, reason, message) = condition(&fake, "demo", "Degraded");
     assert_eq!(
         (truth.as_str(), reason.as_str()),
@@ -769,6 +798,7 @@ async fn a_spec_that_cannot_be_used_is_told_and_what_runs_is_left() {
         reconcile_once(&fake, &context, "demo").await.unwrap(),
         Action::requeue(INVALID_REQUEUE_INTERVAL)
     );
+
     fake.tick();
     let (_, reason, message) = condition(&fake, "demo", "Ready");
     assert_eq!(reason, "InvalidSpec");
@@ -874,6 +904,7 @@ async fn failures_cost_a_growing_pause_of_their_own() {
             .unwrap(),
         )
     };
+
     let error = Error::Foreign {
         kind: "Service".to_owned(),
         name: "x".to_owned(),
@@ -884,6 +915,7 @@ async fn failures_cost_a_growing_pause_of_their_own() {
         [pause("demo"), pause("demo"), pause("demo"), pause("other")],
         [seconds(1), seconds(2), seconds(4), seconds(1)]
     );
+
     for _ in 0..20 {
         pause("demo");
     }
@@ -914,6 +946,7 @@ async fn may_die_at_any_write(
         let context = undisturbed.context();
         converge(&undisturbed, &context, "demo").await;
     }
+
     let end = undisturbed.normalized_objects();
     let members = |fake: &FakeKube| -> Vec<_> {
         let state = fake.state();
@@ -924,6 +957,7 @@ async fn may_die_at_any_write(
             .collect()
     };
     assert_eq!(undisturbed.state().violations, [""; 0]);
+
     for (crash, first) in [(CrashPoint::Before, 1), (CrashPoint::After, 1 + stride / 2)] {
         let mut crashes = 0;
         for call in (first..).step_by(stride) {
@@ -945,12 +979,14 @@ async fn may_die_at_any_write(
                         break;
                     }
                 }
+
                 if fake.state().crashed {
                     fake.tick();
                     context = fake.context();
                 }
                 converge(&fake, &context, "demo").await;
             }
+
             let got = fake.normalized_objects();
             assert_eq!(
                 got.keys().collect::<Vec<_>>(),
@@ -965,6 +1001,7 @@ async fn may_die_at_any_write(
                 members(&undisturbed),
                 "{crash:?} call {call}"
             );
+
             let state = fake.state();
             assert_eq!(state.violations, [""; 0], "{crash:?} call {call}");
             assert!(
@@ -973,11 +1010,13 @@ async fn may_die_at_any_write(
                 state.worst,
                 state.worst_of_group
             );
+
             if !state.crashed {
                 break;
             }
             crashes += stride;
         }
+
         assert!(
             crashes > least_crashes,
             "{crashes} calls are too few to be the whole story"
@@ -1044,6 +1083,7 @@ async fn any_history_ends_as_asked(specs: &[Value]) {
         None => 0..number("SEEDS").unwrap_or(1),
     };
     let mut ends = BTreeMap::new();
+
     for seed in seeds {
         let mut dice = Rng::new(seed);
         let fake = FakeKube::default();
@@ -1065,6 +1105,7 @@ async fn any_history_ends_as_asked(specs: &[Value]) {
                     }
                     _ => {}
                 }
+
                 // A failed call ends this process.
                 if reconcile_once(&fake, &context, "demo").await.is_err() {
                     context = fake.context();
@@ -1074,6 +1115,7 @@ async fn any_history_ends_as_asked(specs: &[Value]) {
                 }
             }
         }
+
         converge(&fake, &version(&fake, "2"), "demo").await;
         if let std::collections::btree_map::Entry::Vacant(end) = ends.entry(last) {
             let fresh = FakeKube::default();
@@ -1081,11 +1123,13 @@ async fn any_history_ends_as_asked(specs: &[Value]) {
             converge(&fresh, &version(&fresh, "2"), "demo").await;
             end.insert(fresh.normalized_objects());
         }
+
         let got = fake.normalized_objects();
         for (name, object) in &ends[&last] {
             assert_eq!(got.get(name), Some(object), "seed {seed}: {name}");
         }
         assert_eq!(got.len(), ends[&last].len(), "seed {seed}");
+
         let state = fake.state();
         assert_eq!(state.violations, [""; 0], "seed {seed}");
         assert!(
@@ -1150,6 +1194,7 @@ async fn a_master_that_misses_questions_is_restarted_after_its_slave_and_not_bef
         condition(&fake, "demo", "Progressing").2,
         "3 pods to restart; waiting: demo-broker-0-0 is ready but does not answer the operator"
     );
+
     fake.state().silent.clear();
     converge(&fake, &context, "demo").await;
     assert_eq!(
@@ -1181,6 +1226,7 @@ async fn what_keeps_kubernetes_from_making_a_pod_is_told() {
             .no_pods
             .insert(set.to_owned(), detail.to_owned());
     }
+
     fake.user_applies("demo", multi_master());
     let context = fake.context();
     for _ in 0..3 {
@@ -1188,6 +1234,7 @@ async fn what_keeps_kubernetes_from_making_a_pod_is_told() {
         fake.tick();
     }
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
+
     backdate_waits(&fake, "demo");
     reconcile_once(&fake, &context, "demo").await.unwrap();
     let (truth, reason, message) = condition(&fake, "demo", "Degraded");
@@ -1200,6 +1247,7 @@ async fn what_keeps_kubernetes_from_making_a_pod_is_told() {
         message.contains(&format!("demo-namesrv-0 is being created: {detail}")),
         "{message}"
     );
+
     fake.state().no_pods.clear();
     converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
@@ -1295,6 +1343,7 @@ async fn an_update_that_gets_stuck_stops_at_the_first_cluster() {
     assert_eq!(restarts(&fake), [""; 0]);
     assert_eq!(condition(&fake, "a", "Degraded").1, "ImageCheckFailed");
     assert_eq!(condition(&fake, "a", "UpdatePending").1, "Updating");
+
     let (truth, reason, message) = condition(&fake, "b", "UpdatePending");
     assert_eq!((truth.as_str(), reason.as_str()), ("True", "WaitsForTurn"));
     assert_eq!(
@@ -1302,11 +1351,13 @@ async fn an_update_that_gets_stuck_stops_at_the_first_cluster() {
         "the pods keep the settings of operator 1 until their update to bad: shop/a is being updated"
     );
     assert_eq!(condition(&fake, "b", "Ready").0, "True");
+
     // The next version passes the check of its images, and is rolled back.
     reconcile_all(&fake, &version(&fake, "crashes"), 14).await;
     assert_eq!(condition(&fake, "a", "Degraded").1, "RolledBack");
     assert_eq!(condition(&fake, "a", "Available").0, "True");
     assert_eq!(condition(&fake, "b", "UpdatePending").1, "WaitsForTurn");
+
     // The user goes back to the version before.
     reconcile_all(&fake, &version(&fake, "1"), 20).await;
     assert_eq!(restarts(&fake), ["a-namesrv-0", "a-namesrv-0"]);
@@ -1318,6 +1369,7 @@ async fn a_cluster_is_updated_only_when_it_may_and_lets_others_pass() {
     let fake = five_clusters().await;
     let spec = |updates: Value| json!({"mode": "single-master", "updates": updates});
     fake.user_applies("a", spec(json!({"policy": "Manual"})));
+
     // A window that is open for an hour, half a day from now.
     let later = status::now().0.as_second() / 3_600 % 24 + 12;
     let window = json!({"start": format!("{:02}:00", later % 24), "duration": "1h"});
@@ -1329,11 +1381,13 @@ async fn a_cluster_is_updated_only_when_it_may_and_lets_others_pass() {
         restarts(&fake),
         ["d-namesrv-0", "d-broker-0-0", "e-namesrv-0", "e-broker-0-0"]
     );
+
     let reason = |name: &str| condition(&fake, name, "UpdatePending").1;
     assert_eq!(
         ["a", "b", "c"].map(reason),
         ["Manual", "OutsideMaintenanceWindow", "Paused"]
     );
+
     // The user asks for it.
     fake.edit("rocketclusters", "a", |o| {
         o["metadata"]["annotations"] = json!({"rocketcluster.io/update-to": "2"})
@@ -1351,12 +1405,14 @@ async fn while_an_update_waits_changes_of_the_spec_and_manual_changes_are_handle
     converge(&fake, &context, "demo").await;
     let waiting = fake.normalized_objects();
     assert_eq!(restarts(&fake), [""; 0]);
+
     // Manual changes are undone, although this version would build something else.
     let fields = json!({"f:spec": {"f:hostNetwork": {}}});
     edit_template(&fake, "demo-broker-0", fields, |template| {
         template["spec"]["hostNetwork"] = json!(true);
     });
     converge(&fake, &context, "demo").await;
+
     let without_managers = |mut all: BTreeMap<String, Value>| {
         let set = all.get_mut("statefulsets/demo-broker-0").unwrap();
         set["metadata"]
@@ -1369,6 +1425,7 @@ async fn while_an_update_waits_changes_of_the_spec_and_manual_changes_are_handle
         without_managers(fake.normalized_objects()),
         without_managers(waiting)
     );
+
     // More copies, and keys that running brokers take, restart nothing.
     let config = json!({"fileReservedTime": 48});
     fake.user_applies(
@@ -1381,10 +1438,12 @@ async fn while_an_update_waits_changes_of_the_spec_and_manual_changes_are_handle
         "48"
     );
     assert!(fake.get("pods", "demo-broker-1-2").is_some());
+
     fake.user_applies("demo", spec(json!({"config": config})));
     converge(&fake, &context, "demo").await;
     assert_eq!(fake.get("pods", "demo-broker-1-2"), None);
     assert_eq!(restarts(&fake), [""; 0]);
+
     // Brokers that restart anyway take the new version. The name servers keep theirs.
     let config = json!({"flushDiskType": "SYNC_FLUSH"});
     fake.user_applies("demo", spec(json!({"config": config})));
@@ -1409,6 +1468,7 @@ fn kstatus(fake: &FakeKube, name: &str) -> &'static str {
             _ => {}
         }
     }
+
     // Without this condition, the tools would not wait at all.
     let ready = conditions.iter().find(|c| c["type"] == "Ready").unwrap();
     if ready["status"] == "True" {
@@ -1426,6 +1486,7 @@ async fn deployment_tools_see_when_a_change_is_done_and_when_it_never_will_be() 
     assert_eq!(kstatus(&fake, "demo"), "InProgress");
     reconcile_once(&fake, &context, "demo").await.unwrap();
     assert_eq!(kstatus(&fake, "demo"), "InProgress");
+
     converge(&fake, &context, "demo").await;
     assert_eq!(kstatus(&fake, "demo"), "Current");
     fake.user_applies(
@@ -1437,6 +1498,7 @@ async fn deployment_tools_see_when_a_change_is_done_and_when_it_never_will_be() 
         reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
+
     converge(&fake, &context, "demo").await;
     assert_eq!(kstatus(&fake, "demo"), "Current");
     fake.user_applies(
@@ -1445,6 +1507,7 @@ async fn deployment_tools_see_when_a_change_is_done_and_when_it_never_will_be() 
     );
     reconcile_once(&fake, &context, "demo").await.unwrap();
     assert_eq!(kstatus(&fake, "demo"), "Failed");
+
     fake.user_applies("demo", dledger(json!({})));
     // The first look writes the default number of groups, which is another change.
     for _ in 0..2 {
@@ -1467,6 +1530,7 @@ async fn a_planned_roll_keeps_the_cluster_available_and_writes_no_warning() {
         next["image"] = json!({"tag": "2.0"});
         fake.user_applies("demo", next);
         let pods = fake.names("pods").len();
+
         while restarts(&fake).len() < pods || !fake.all_are_ready() {
             reconcile_once(&fake, &context, "demo").await.unwrap();
             assert_eq!(condition(&fake, "demo", "Ready").0, "False", "{spec}");
@@ -1474,8 +1538,10 @@ async fn a_planned_roll_keeps_the_cluster_available_and_writes_no_warning() {
             assert_eq!(truth, "True", "{spec}: {message}");
             fake.tick();
         }
+
         converge(&fake, &context, "demo").await;
         assert_eq!(fake.state().warnings, [""; 0], "{spec}");
+
         // Without a planned restart, a pod that is away counts.
         fake.remove("pods", "demo-broker-0-0");
         reconcile_once(&fake, &context, "demo").await.unwrap();
@@ -1493,6 +1559,7 @@ async fn a_cluster_is_neither_ready_nor_available_while_its_only_master_restarts
         "rocketcluster.io/restart",
         "in-turn",
     );
+
     // The first reconcile evicts the pod, and the second finds it missing.
     for _ in 0..2 {
         reconcile_once(&fake, &context, "demo").await.unwrap();
@@ -1501,6 +1568,7 @@ async fn a_cluster_is_neither_ready_nor_available_while_its_only_master_restarts
             assert_eq!(condition(&fake, "demo", kind).0, "False", "{kind}");
         }
     }
+
     converge(&fake, &context, "demo").await;
     assert_eq!(kstatus(&fake, "demo"), "Current");
     assert_eq!(condition(&fake, "demo", "Available").0, "True");
@@ -1516,6 +1584,7 @@ async fn objects_without_an_owner_are_adopted_by_the_next_cluster_of_the_same_na
         .into_iter()
         .map(|pod| fake.get("pods", &pod))
         .collect::<Vec<_>>();
+
     // `kubectl delete --cascade=orphan`
     fake.remove("rocketclusters", "demo");
     for plural in [
@@ -1534,6 +1603,7 @@ async fn objects_without_an_owner_are_adopted_by_the_next_cluster_of_the_same_na
             });
         }
     }
+
     // Somebody's copy of one of our objects is not ours.
     let mut copy = fake.get("configmaps", "demo-namesrv").unwrap();
     copy["metadata"]["name"] = json!("my-copy");
@@ -1541,6 +1611,7 @@ async fn objects_without_an_owner_are_adopted_by_the_next_cluster_of_the_same_na
     fake.user_applies("demo", multi_master());
     converge(&fake, &context, "demo").await;
     assert!(fake.get("configmaps", "my-copy").is_some());
+
     fake.remove("configmaps", "my-copy");
     assert_eq!(fake.normalized_objects(), before);
     let now = fake
@@ -1566,17 +1637,20 @@ async fn a_hibernated_cluster_keeps_volumes_and_sizes_and_wakes_up_as_it_was() {
             let policy = &set["spec"]["persistentVolumeClaimRetentionPolicy"];
             assert_eq!(policy["whenScaled"], "Retain", "{name}");
         }
+
         assert_eq!(
             fake.names("services").len(),
             before.keys().filter(|k| k.starts_with("services/")).count()
         );
         assert_eq!(condition(&fake, "demo", "Progressing").1, "Hibernated");
         assert_eq!(kstatus(&fake, "demo"), "Current");
+
         let status = &fake.get("rocketclusters", "demo").unwrap()["status"];
         assert_eq!(
             status["overrides"],
             json!(["the cluster is hibernated: no pod runs"])
         );
+
         fake.user_applies("demo", spec(false));
         converge(&fake, &context, "demo").await;
         assert_eq!(fake.normalized_objects(), before);
@@ -1591,6 +1665,7 @@ async fn a_fenced_broker_takes_no_new_messages_until_it_is_released() {
         fake.state().elected["demo-broker-0"].leader.as_deref(),
         Some("n0")
     );
+
     fake.user_applies("demo", dledger(json!({"fenced": ["demo-broker-0-0"]})));
     converge(&fake, &context, "demo").await;
     let permission = |pod: &str| fake.state().values[pod]["brokerPermission"].clone();
@@ -1600,16 +1675,19 @@ async fn a_fenced_broker_takes_no_new_messages_until_it_is_released() {
         fake.state().elected["demo-broker-0"].leader.as_deref(),
         Some("n0")
     );
+
     // After a restart it is still fenced.
     fake.remove("pods", "demo-broker-0-0");
     converge(&fake, &context, "demo").await;
     assert_eq!(permission("demo-broker-0-0"), "4");
     assert_eq!(permission("demo-broker-0-1"), "6");
+
     let status = &fake.get("rocketclusters", "demo").unwrap()["status"];
     assert_eq!(
         status["overrides"],
         json!(["demo-broker-0-0 is fenced: it takes no new messages"])
     );
+
     fake.user_applies("demo", dledger(json!({})));
     converge(&fake, &context, "demo").await;
     assert_eq!(permission("demo-broker-0-0"), "6");
@@ -1633,6 +1711,7 @@ async fn one_pod_is_restarted_on_request() {
     );
     converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), ["demo-broker-1-0"]);
+
     // While a pod is unhealthy, this waits, unless the user wants it at once.
     fake.state()
         .lag
@@ -1647,6 +1726,7 @@ async fn one_pod_is_restarted_on_request() {
         reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
+
     assert_eq!(restarts(&fake).len(), 1);
     annotate(&fake, "demo-broker-1-0", "rocketcluster.io/restart", "now");
     for _ in 0..5 {
@@ -1713,6 +1793,7 @@ async fn a_volume_that_others_need_is_kept_and_the_user_hears_why() {
     };
     let nothing = |_: &FakeKube| {};
     let three = json!({"mode": "2m-2s-async", "nameServer": {"replicas": 1}, "broker": {"replicasPerGroup": 3}});
+
     for (spec, pod, meanwhile, why) in [
         (
             multi_master(),
@@ -1762,6 +1843,7 @@ async fn a_volume_that_others_need_is_kept_and_the_user_hears_why() {
             message.starts_with(&format!("{pod} keeps its volume: {why}")),
             "{message}"
         );
+
         let told = fake.state().warnings.clone();
         let refusals = told.iter().filter(|t| t.starts_with("RebuildRefused: "));
         assert_eq!(refusals.count(), 1, "{told:?}");
@@ -1783,6 +1865,7 @@ async fn a_roll_goes_on_in_spite_of_a_pod_that_the_user_gives_up() {
         fake.tick();
     }
     assert_eq!(restarts(&fake), [""; 0]);
+
     annotate(&fake, "demo-broker-0-1", "rocketcluster.io/ignore", "true");
     reconcile_once(&fake, &context, "demo").await.unwrap();
     let status = &fake.get("rocketclusters", "demo").unwrap()["status"];
@@ -1790,6 +1873,7 @@ async fn a_roll_goes_on_in_spite_of_a_pod_that_the_user_gives_up() {
         status["overrides"],
         json!(["rolling restarts do not wait for demo-broker-0-1"])
     );
+
     fake.tick();
     for _ in 0..10 {
         reconcile_once(&fake, &context, "demo").await.unwrap();
@@ -1797,6 +1881,7 @@ async fn a_roll_goes_on_in_spite_of_a_pod_that_the_user_gives_up() {
     }
     // The new pod has no annotation, so it counts again.
     assert_eq!(restarts(&fake), ["demo-namesrv-0", "demo-broker-0-1"]);
+
     fake.state().silent.clear();
     converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake).len(), 5);
@@ -1931,6 +2016,7 @@ async fn a_file_system_that_grows_only_at_a_mount_gets_one_restart() {
     let claim = "data-demo-broker-0-1";
     let long_ago = "2026-01-01T00:00:00Z";
     let now = json!(status::now());
+
     let is_pending = async |created: &str, since: &Value| {
         fake.edit("pods", pod, |o| {
             o["metadata"]["creationTimestamp"] = json!(created)
@@ -1943,6 +2029,7 @@ async fn a_file_system_that_grows_only_at_a_mount_gets_one_restart() {
         assert_eq!(template_size(&fake), "1Gi", "it does not count as grown");
         restarts(&fake)
     };
+
     // The kubelet may still do it; then a pod that has mounted the grown volume already.
     assert_eq!(is_pending(long_ago, &now).await, [""; 0]);
     assert_eq!(
@@ -1953,6 +2040,7 @@ async fn a_file_system_that_grows_only_at_a_mount_gets_one_restart() {
         is_pending("2025-01-01T00:00:00Z", &json!(long_ago)).await,
         [pod]
     );
+
     converge(&fake, &context, "demo").await;
     assert_eq!(template_size(&fake), "2Gi");
     assert_eq!(restarts(&fake), [pod]);
@@ -2000,6 +2088,7 @@ async fn a_size_that_is_refused_is_named_and_can_be_lowered() {
         fake.get("rocketclusters", "demo").unwrap()["status"]["brokerVolumeSize"],
         "1Gi"
     );
+
     fake.user_applies("demo", sized("1Gi"));
     converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
@@ -2050,6 +2139,7 @@ async fn an_ingress_that_is_refused_keeps_no_broker_from_its_restart() {
         reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
+
     assert_eq!(restarts(&fake), ["demo-broker-0-0", "demo-broker-1-0"]);
     let (truth, reason, message) = condition(&fake, "demo", "Degraded");
     assert_eq!(
@@ -2057,6 +2147,7 @@ async fn an_ingress_that_is_refused_keeps_no_broker_from_its_restart() {
         ("True", "ConsoleRefused")
     );
     assert!(message.contains(refusal), "{message}");
+
     fake.state().refuses_ingresses = None;
     converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");

@@ -24,6 +24,7 @@ fn a_lease_is_taken_over_only_after_it_was_seen_unchanged_for_its_duration() {
         watch.next(&held_by("other", 1), "me", at(14)),
         LeaderLeaseAction::Wait
     );
+
     // The Lease was renewed, so the wait begins again.
     assert_eq!(
         watch.next(&held_by("other", 2), "me", at(14)),

@@ -214,6 +214,7 @@ mod tests {
                 for kept in &parts[keep..] {
                     assert!(kept.object.length < PART, "a full part is uploaded again");
                 }
+
                 parts.truncate(keep);
                 uploaded += ranges.iter().map(|r| r.end - r.start).sum::<u64>();
                 parts.extend(ranges.into_iter().map(|range| part(range, round)));
@@ -227,6 +228,7 @@ mod tests {
                         "in two files"
                     );
                 }
+
                 assert_eq!(at, end);
                 // 3 full parts in a file, and up to log2(400) + 1 smaller ones.
                 assert!(parts.len() as u64 <= end / SEGMENT * 3 + 2 + 9);
@@ -234,6 +236,7 @@ mod tests {
                     break;
                 }
             }
+
             assert!(uploaded <= 10 * end, "{uploaded} for {end}");
             assert_eq!(
                 new_parts(&parts, 0, end, SEGMENT, PART),
@@ -290,6 +293,7 @@ mod tests {
         let gone = [part(0..2, 9).name(), object_name(19, "config/topics.json")];
         let names = kept.iter().chain(&gone).map(String::as_str);
         assert_eq!(unused(names, &oldest, &[]), gone);
+
         let older = BackupManifest {
             time: 9,
             log: vec![part(0..2, 9)],

@@ -102,6 +102,7 @@ impl BackupFixture {
             unique_key: "",
             keys: "",
         };
+
         for _ in 0..messages {
             self.store.append(&[message]).unwrap();
             self.store.drive_blocking();
@@ -110,6 +111,7 @@ impl BackupFixture {
             self.store
                 .wait_flushed(self.store.written_offset(), TIMEOUT)
         );
+
         let table = self.dir.path().join("store/config/consumerOffset.json");
         fs::write(table, queue.max_offset().to_string()).unwrap();
     }
@@ -287,6 +289,7 @@ async fn damaged_and_missing_objects_are_named_and_not_restored() {
         }
         rig.memory.put(&path, sound.into()).await.unwrap();
     }
+
     let manifest = rig.find("backups/").await;
     rig.memory.put(&manifest, "{}".into()).await.unwrap();
     let error = rig.restore(None).await.unwrap_err().to_string();
@@ -374,19 +377,23 @@ async fn an_interrupted_restore_is_no_store_until_it_is_complete() {
     rig.back_up(100_000).await;
     let root = rig.dir.path().join("restored");
     assert!(!has_store(&root).unwrap());
+
     restore(&rig.objects, &root, None, None).await.unwrap();
     assert!(has_store(&root).unwrap());
+
     // The process ended while it moved everything to its place.
     let complete = root.join("restored");
     fs::create_dir(&complete).unwrap();
     fs::rename(root.join("commitlog"), complete.join("commitlog")).unwrap();
     assert!(has_store(&root).unwrap());
     assert!(root.join("commitlog").exists() && !complete.exists());
+
     // It ended while it wrote.
     fs::rename(&root, rig.dir.path().join("restoring")).unwrap();
     fs::create_dir(&root).unwrap();
     fs::rename(rig.dir.path().join("restoring"), root.join("restoring")).unwrap();
     assert!(!has_store(&root).unwrap());
+
     restore(&rig.objects, &root, None, None).await.unwrap();
     assert!(has_store(&root).unwrap());
 }

@@ -462,6 +462,7 @@ mod tests {
             .signed(&user, 3, 1_700_000_000_000)
             .unwrap();
         assert_ne!(all[0], all[1]);
+
         for bytes in all {
             let (kind, header, body) = split_frame(&bytes[4..]).unwrap();
             let header = RemotingHeaderView::parse(kind, header).unwrap();
@@ -480,12 +481,14 @@ mod tests {
             (&"4".into(), &b"body"[..])
         );
         assert_eq!(header["extFields"]["g"], "1700000000123");
+
         let properties = header["extFields"]["i"].as_str().unwrap();
         assert!(
             properties.contains("TRAN_MSG\u{1}true\u{2}"),
             "{properties}"
         );
         assert!(properties.contains(&format!("{UNIQ_KEY_PREFIX}0000001F\u{2}")));
+
         let response = br#"{"code":0,"extFields":{"msgId":"7F00000100002A9F00000000000000FF","queueOffset":"5"},"opaque":1000007}"#;
         let mut bytes = (response.len() as u32 + 4).to_be_bytes().to_vec();
         bytes.extend_from_slice(&(response.len() as u32).to_be_bytes());
@@ -493,6 +496,7 @@ mod tests {
         let (response, _) = BenchResponseView::take(&bytes).unwrap().unwrap();
         let mut out = Vec::new();
         assert!(end_transaction(&response, &mut out));
+
         let end: serde_json::Value = serde_json::from_slice(&out[8..]).unwrap();
         assert_eq!(end["extFields"]["commitLogOffset"], "255");
         assert_eq!(end["extFields"]["tranStateTableOffset"], "5");

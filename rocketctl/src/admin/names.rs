@@ -108,6 +108,7 @@ mod tests {
                 is_master,
             }))
         };
+
         for (wanted, expected) in [
             ("demo-broker-0-0", "h:00"),
             ("broker-1-1", "h:11"),

@@ -576,11 +576,13 @@ mod tests {
         };
         let open = SharedBackupAgentState::default();
         assert!(open.is_authorized(&uri, &HeaderMap::new()));
+
         let guarded = SharedBackupAgentState {
             request_signing_key: Some(SigningKey::new("x")),
             ..SharedBackupAgentState::default()
         };
         assert!(guarded.is_authorized(&uri, &signed("/backups/a?id=1", "x")));
+
         for wrong in [
             HeaderMap::new(),
             signed("/backups/a?id=2", "x"),
@@ -610,6 +612,7 @@ mod tests {
             let limit = Duration::from_secs(30);
             assert!(open[0].2 > Duration::ZERO && shared.next_delay(limit) <= SYNC_DELAY);
         }
+
         shared.request_backup("a", wish("2"));
         assert_eq!(shared.pending_requests()[0].1, wish("2"));
         for number in 1..MAX_NAMES {
@@ -619,6 +622,7 @@ mod tests {
                     .is_some()
             );
         }
+
         assert_eq!(shared.request_backup("c", wish("1")), None);
     }
 }

@@ -424,6 +424,7 @@ mod tests {
             of("demo", 0).unwrap_err().clusters_with_backups,
             ["a-broker-0", "shop"]
         );
+
         let error = group_backups::<()>(&BTreeMap::new(), "a").unwrap_err();
         assert!(error.clusters_with_backups.is_empty());
     }

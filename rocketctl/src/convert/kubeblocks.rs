@@ -192,6 +192,7 @@ mod tests {
                 },
             })
         );
+
         let all = warnings.join("\n");
         assert!(
             all.contains("ENABLE_ACL") && all.contains("component exporter"),
@@ -221,6 +222,7 @@ mod tests {
                 .any(|sentence| sentence.contains("new names")),
             "{warnings:?}"
         );
+
         let other = crate::manifest::objects(&CLUSTER.replace("rocketmq", "redis")).unwrap();
         assert_eq!(convert(&other).count(), 0);
     }

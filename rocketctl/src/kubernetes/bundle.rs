@@ -200,6 +200,7 @@ mod tests {
             {"data": {"demo-broker-0-0.conf": file}},
         ]});
         mask(&mut list);
+
         let text = list.to_string();
         assert!(!text.contains("hunter2"), "{text}");
         for kept in [

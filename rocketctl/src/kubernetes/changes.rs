@@ -225,6 +225,7 @@ mod tests {
         });
         let old = cluster("{mode: multi-master}");
         let topics = [from_value(topic).unwrap()];
+
         for (broker, last) in [
             ("{groups: 3}", "create: demo-broker-2-0"),
             ("{groups: 1}", "lets the keys move of: orders"),

@@ -755,6 +755,7 @@ mod tests {
                 ("demo-broker-1-0", "127.9.8.12:10911".to_owned()),
             ]
         );
+
         let broker = &plan.pods[3];
         assert_eq!(
             broker.args,
@@ -764,6 +765,7 @@ mod tests {
         assert_eq!(broker.env["POD_NAME"], "demo-broker-1-0");
         assert_eq!(broker.env["ROCKETMQ_BIND_ADDRESS"], "127.9.8.12");
         assert!(!broker.env.contains_key("ROCKETMQ_LISTEN_PORT"));
+
         let conf = &broker.files[Path::new("/x/demo/demo-broker-1-0/config/demo-broker-1-0.conf")];
         assert!(
             conf.contains("storePathRootDir=/x/demo/demo-broker-1-0/data/store\n"),
@@ -837,12 +839,14 @@ mod tests {
         let slave = plan.pods.iter().find(|p| p.name == "demo-broker-1-1");
         let slave = slave.unwrap();
         assert_eq!(slave.configured_role, Some(ConfiguredBrokerRole::Slave));
+
         let master = plan.pods.iter().find(|p| p.name == "demo-broker-1-0");
         let replication = &master.unwrap().env["ROCKETMQ_HA_LISTEN_PORT"];
         assert_eq!(
             slave.env["ROCKETMQ_HA_MASTER_ADDRESS"],
             format!("127.0.0.1:{replication}")
         );
+
         let plan = planned("{mode: dledger}", shared());
         let members: Vec<&LocalPodSpec> = plan
             .pods
@@ -920,6 +924,7 @@ mod tests {
         assert_eq!(before.pods[0], after.pods[0]);
         assert!(before.pods[0].needs_no_restart(&after.pods[0]));
         assert!(!before.pods[1].needs_no_restart(&after.pods[1]));
+
         for network in [
             OWN,
             LocalClusterLoopbackNetwork::Shared { first_port: 20_000 },

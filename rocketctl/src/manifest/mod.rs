@@ -586,32 +586,38 @@ mod tests {
              metadata.annotations.b: expected text, found true: write it in quotes"
         );
         assert!(problem("a: [1").contains("line 1"), "{}", problem("a: [1"));
+
         let version = problem(&cluster("{mode: single-master}").replace("v1beta1", "v9"));
         assert!(
             version.contains("apiVersion: expected rocketcluster.io/v1beta1"),
             "{version}"
         );
+
         let mode = problem(&cluster("{mode: single}"));
         assert!(
             mode.starts_with("spec.mode: expected one of single-master"),
             "{mode}"
         );
         assert_eq!(problem(&cluster("{}")), "spec: mode is missing");
+
         let unknown = problem(&cluster("{mode: single-master, nameserver: {replicas: 1}}"));
         assert_eq!(
             unknown,
             "spec: unknown field nameserver; did you mean nameServer?"
         );
+
         let kind = problem(&cluster("{mode: single-master, broker: {groups: many}}"));
         assert_eq!(
             kind,
             "spec.broker.groups: expected an integer, found \"many\""
         );
+
         let rule = problem(&cluster("{mode: single-master, broker: {groups: 2}}"));
         assert!(
             rule.contains("single-master has one broker group"),
             "{rule}"
         );
+
         let owned = problem(&cluster(
             "{mode: single-master, broker: {config: {brokerName: x}}}",
         ));
@@ -637,6 +643,7 @@ mod tests {
             let found = problem(&cluster(&format!("{{mode: single-master, {fields}}}")));
             assert!(found.contains(expected), "{found}");
         }
+
         let joined = problem(&(cluster("{mode: single-master}") + "kind: RocketTopic\n"));
         assert_eq!(
             joined,
@@ -684,6 +691,7 @@ mod tests {
             "10000000",
             "4294967296",
         ];
+
         let mut accepted = 0;
         for number in numbers {
             for unit in ["", "s", "m", "h", "d", "w", "ms", "M", "S", "d\n"] {
@@ -695,6 +703,7 @@ mod tests {
                 accepted += usize::from(parsed.is_ok());
             }
         }
+
         assert_eq!(accepted, 12);
     }
 
@@ -717,6 +726,7 @@ mod tests {
                 .to_string(),
             "a.yaml: RocketTopic orders: spec.clusterRef: there is no RocketCluster other in this file, only demo"
         );
+
         let one = parse(&with("{clusterRef: {name: demo}, queues: 4}"), None).unwrap();
         assert_ne!(
             one.topics_groups_and_users,
@@ -726,6 +736,7 @@ mod tests {
             problem(&with("{clusterRef: {name: demo}, queues: 0}")),
             "RocketTopic orders: spec.queues: must be at least 1, found 0"
         );
+
         let rule = problem(&with("{clusterRef: {name: demo}, topic: TBW102}"));
         assert!(
             rule.starts_with("RocketTopic orders: ") && rule.contains("brokers use themselves"),
@@ -756,6 +767,7 @@ mod tests {
         assert_eq!(manifest.object_problems, [""; 0]);
         let users = manifest.topics_groups_and_users.users();
         assert_eq!(users["billing_billing-app-rocketmq-user"], "billing-app");
+
         for (from, to, sentence) in [
             ("[billing-*]", "[orders]", "Topic:orders"),
             (
@@ -788,6 +800,7 @@ mod tests {
         );
         assert!(manifest.requires_sign_in());
         assert!(manifest.warnings[0].ends_with("add spec.security.tls"));
+
         let with_tls = "{mode: single-master, security: {authentication: {}, tls: {}}}";
         assert!(
             parse(&with("billing", with_tls), None)
@@ -795,6 +808,7 @@ mod tests {
                 .warnings
                 .is_empty()
         );
+
         let open = parse(&with("billing", "{mode: single-master}"), None).unwrap();
         assert!(open.warnings[0].starts_with("the user billing is not created"));
         for own in ["admin", "rocketcluster", "rocketcluster-2"] {
@@ -804,6 +818,7 @@ mod tests {
                 "{own}: {problem}"
             );
         }
+
         assert_eq!(problem(&with("rocketclusters", secured)), "none");
     }
 
@@ -816,6 +831,7 @@ mod tests {
             wrong.starts_with("spec.broker.config") && wrong.contains("messageDelayLevel"),
             "{wrong}"
         );
+
         let wrong = problem(&cluster(
             "{mode: single-master, nameServer: {config: {orderMessageEnable: perhaps}}}",
         ));
@@ -823,6 +839,7 @@ mod tests {
             wrong,
             "spec.nameServer.config.orderMessageEnable: expected true or false, found `perhaps`"
         );
+
         let odd = parse(
             &cluster("{mode: single-master, broker: {config: {fileReservedTme: 3}}}"),
             None,
@@ -857,6 +874,7 @@ mod tests {
             let manifest = parse(&file, None).unwrap();
             assert_eq!(manifest.cluster.broker.config["x"], text, "{written}");
         }
+
         let hour = "{mode: single-master, broker: {groups: 1.0, config: {deleteWhen: 04}}}";
         assert_eq!(problem(&cluster(hour)), "none");
         let limits = "{mode: single-master, broker: {resources: {limits: {cpu: 0.5, memory: 1Gi}, requests: {cpu: 1, memory: 1073741824}}}}";
@@ -866,6 +884,7 @@ mod tests {
             resources,
             serde_json::json!({"limits": {"cpu": "0.5", "memory": "1Gi"}, "requests": {"cpu": "1", "memory": "1073741824"}})
         );
+
         let list = format!(
             "kind: List\nitems:\n- {}",
             cluster("{mode: single-master}")
@@ -925,6 +944,7 @@ mod tests {
             .err()
             .unwrap();
         assert!(other.0.join("").contains("dledger"), "{other:?}");
+
         let fewer = "{mode: multi-master, broker: {groups: 1}}";
         assert!(parse(&cluster(fewer), Some(&old)).is_ok());
         let failover = |name_server: &str| {
@@ -934,6 +954,7 @@ mod tests {
         };
         let three = parse(&failover("{}"), Some(&old)).unwrap().resource;
         assert!(parse(&failover("{replicas: 3}"), Some(&three)).is_ok());
+
         let five = parse(&failover("{replicas: 5}"), Some(&three))
             .err()
             .unwrap();

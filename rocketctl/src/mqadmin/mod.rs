@@ -467,6 +467,7 @@ mod tests {
             [Some("C"), Some("T"), Some("h:1"), Some("4")]
         );
         assert!(parsed("mqadmin sendMessage -t T -p -1").is_ok());
+
         // `-o` is the option of Apache's command here.
         let own =
             parsed("mqadmin resetOffsetByTime -g G -t T -s now -b b:1 -q 0 -o 7 --output json");

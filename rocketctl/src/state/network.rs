@@ -227,6 +227,7 @@ mod tests {
         );
         assert_eq!(addresses.ip(2).to_string(), "127.9.8.2");
         assert_eq!(addresses.port(2, 1, 9877), 9877);
+
         for n in 0..251 {
             addresses.assign_slot(&format!("p-{n}"), 1).unwrap();
         }

@@ -409,11 +409,13 @@ mod tests {
             )
             .unwrap()
         };
+
         const DAY: i64 = 86_400;
         let first = at(0);
         let later = at(200 * DAY);
         let last = at(300 * DAY);
         assert!(first == later && later != last);
+
         let authority =
             |all: &KubeSecretsByName| all["demo-rocketmq-tls"][security::CA_CERTIFICATE].clone();
         assert_eq!(authority(&first), authority(&last));

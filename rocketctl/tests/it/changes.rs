@@ -212,6 +212,7 @@ fn the_forms_of_the_console_change_only_what_is_filled_in() {
     let stop = std::future::pending();
     c.runtime
         .spawn(::console::serve(listener.into(), admin, settings, stop));
+
     let request = |first: &str, body: &str| {
         let mut stream = TcpStream::connect(address).unwrap();
         let length = body.len();
@@ -227,6 +228,7 @@ fn the_forms_of_the_console_change_only_what_is_filled_in() {
     });
     let post =
         |path: &str, form| request(&format!("POST {path}"), &format!("token={token}&{form}"));
+
     for (form, shapes) in [
         ("queues=&perm=r", [[2, 2, 4], [16, 16, 5]]),
         ("queues=4&perm=", [[4, 4, 4], [16, 4, 5]]),
@@ -236,6 +238,7 @@ fn the_forms_of_the_console_change_only_what_is_filled_in() {
         let page = post("/topics/orders/settings", form);
         assert_eq!(c.shapes("orders"), shapes, "{form}: {page}");
     }
+
     // The console's list of topics is older than this one.
     request("GET /topics", "");
     c.ok("topic create late -q 16");
@@ -282,6 +285,7 @@ fn without_a_terminal_hiding_needs_yes_and_deleting_does_not() {
         let config = c.ok("broker config -k brokerPermission");
         (c.shapes("orders"), ["billing", "idle"].map(offsets), config)
     };
+
     c.ok("consume -t orders -g audit --tags other --from-first --yes");
     c.fails(
         "consume -t orders -g billing --tags other --from-first",
@@ -317,11 +321,13 @@ fn without_a_terminal_hiding_needs_yes_and_deleting_does_not() {
                 .all(|(data, topic)| data.read_queue_nums == topic.unwrap().config.read_queue_nums)
         }));
     }
+
     c.fails("topic create new --read-queues 4", "--yes");
     for change in ["timerWheelEnable=false", "storePathCommitLog=elsewhere"] {
         c.fails(&format!("broker config {change}"), "--yes");
     }
     assert_eq!(c.topics("new"), [None, None]);
+
     c.ok("broker config fileReservedTime=1");
     c.ok("topic delete orders");
     assert_eq!(c.topics("orders"), [None, None]);
@@ -359,6 +365,7 @@ fn on_a_terminal_hiding_and_deleting_ask_first() {
         assert_eq!(ask(line, "y"), (Some(0), true), "{line}");
         assert_ne!(state(), before, "{line}");
     }
+
     assert_eq!(ask("promote broker-a --accept-loss", "n"), (Some(1), true));
     for line in [
         "topic create orders",
@@ -489,12 +496,14 @@ fn a_change_fails_if_a_group_has_only_its_slave() {
             &c.fixture.directory.path().join("slave"),
         )
     }));
+
     c.register(0, UNREACHABLE);
     c.register(1, &slave.state.node.address());
     let gone = c
         .admin()
         .unregister_broker("DefaultCluster", "broker-c", UNREACHABLE, 0);
     c.runtime.block_on(gone).unwrap();
+
     for line in [
         "topic delete orders",
         "consumer reset billing -t orders --to earliest --execute",
@@ -503,6 +512,7 @@ fn a_change_fails_if_a_group_has_only_its_slave() {
     ] {
         c.fails(line, "broker-c has no master");
     }
+
     assert_eq!(c.shapes("orders"), [[2, 2, 6]; 2]);
     assert!(!c.ok("broker config -k traceOn").contains("false"));
     c.ok("broker config traceOn=false --name broker-b");

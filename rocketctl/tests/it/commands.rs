@@ -68,6 +68,7 @@ fn an_ordered_topic_gets_its_order_conf() {
             "{found}"
         );
     };
+
     c.ok("topic create fifo --order -q 3");
     expect(3, 3);
     c.ok(&format!(
@@ -145,6 +146,7 @@ fn a_message_group_does_not_move_to_another_broker() {
             .unwrap();
     let mut input = producer.stdin.take().unwrap();
     let mut output = BufReader::new(producer.stdout.take().unwrap()).lines();
+
     writeln!(input, "first").unwrap();
     let sent = output.next().unwrap().unwrap();
     let brokers = c.json("cluster list");
@@ -160,6 +162,7 @@ fn a_message_group_does_not_move_to_another_broker() {
     ));
     writeln!(input, "second").unwrap();
     drop(input);
+
     assert!(!producer.wait().unwrap().success());
     assert_eq!(c.0.bodies("orders"), ["first"]);
 }
@@ -170,6 +173,7 @@ fn a_group_is_listed_diagnosed_and_reset() {
     c.ok("send -t orders -m x -c 10");
     c.ok("consume -t orders -g billing --from-first");
     let lag = || sum(&c.json("consumer list"), "lag");
+
     // Without resets on the server, the client commits the offsets of an offline group.
     for on_server in [false, true] {
         c.ok(&format!(
@@ -186,6 +190,7 @@ fn a_group_is_listed_diagnosed_and_reset() {
         let done = c.json("consumer reset billing -t orders --to latest --execute --yes");
         assert_eq!((sum(&done, "skipped"), lag()), (10, 0));
     }
+
     let shown = c.ok("consumer describe billing");
     assert!(shown.contains("Problem: No member is connected"), "{shown}");
     c.0.fails(1, &words("consumer describe nobody"));
@@ -201,6 +206,7 @@ fn dead_letters_are_listed_and_resent() {
     c.create_topic("%DLQ%billing");
     c.create_topic("%RETRY%billing");
     let first = c.json("send -t %DLQ%billing -m first -p RETRY_TOPIC=orders");
+
     c.ok("send -t %DLQ%billing -m second -p RETRY_TOPIC=orders");
     eventually_blocking("both, the newest first", || {
         c.json("dead-letter list billing")[1]["id"] == first["msgId"]
@@ -208,6 +214,7 @@ fn dead_letters_are_listed_and_resent() {
     let id = first["msgId"].as_str().unwrap();
     let found = c.json("consumer describe billing");
     assert_eq!(found["deadLetters"]["count"], 2, "{found}");
+
     c.0.fails(
         1,
         &words(&format!("dead-letter resend billing {id} unknown")),
@@ -236,6 +243,7 @@ fn quotas_are_set_changed_and_deleted_on_all_masters() {
         let quotas = rows.as_array().unwrap().iter().map(|row| &row["quota"]);
         assert_eq!(quotas.collect::<Vec<_>>(), [&expected; 2]);
     };
+
     for owner in ["topic orders", "user billing"] {
         c.ok(&format!("quota set {owner} --bytes-in 9 --connections 2"));
         c.ok(&format!("quota set {owner} --messages-out 5 --bytes-in 0"));
@@ -244,6 +252,7 @@ fn quotas_are_set_changed_and_deleted_on_all_masters() {
         c.ok(&format!("quota delete {owner}"));
         assert_eq!(c.json("quota list"), json!([]));
     }
+
     let unknown =
         c.0.fails(1, &words("quota set user nobody --connections 1"));
     assert!(unknown.contains("there is no user nobody"), "{unknown}");
@@ -273,6 +282,7 @@ fn lite_topics_come_from_objects_and_mqadmin_shows_them() {
         "mqadmin getParentTopicInfo -p chat",
         "broker-0 60 0 0 [agents] broker-1 60 0 0 [agents]",
     );
+
     // By their hashes, these are in the first and in the last of the four queues.
     for (name, count, broker) in [("s2", 2, "broker-0"), ("s1", 3, "broker-1")] {
         let info = format!("mqadmin getLiteTopicInfo -p chat -l {name}");
@@ -287,6 +297,7 @@ fn lite_topics_come_from_objects_and_mqadmin_shows_them() {
         ));
         shows(&info, &format!("{broker} 0 {count} "));
     }
+
     let group = "mqadmin getLiteGroupInfo -p chat -g agents";
     shows(group, "Total Lag Count: 5");
     shows(group, "UnconsumedTimestamp 1 s1 3 ");
@@ -306,6 +317,7 @@ fn lite_topics_come_from_objects_and_mqadmin_shows_them() {
         "mqadmin triggerLiteDispatch -p chat -g agents",
         "broker-1 dispatched",
     );
+
     assert_eq!(sum(&cluster.json("consumer list"), "lag"), 5);
     shows("consumer describe agents", "lite topics of chat: 5,");
     shows("consumer describe agents", "LITE TOPIC LAG s1 3 s2 2");

@@ -79,6 +79,7 @@ async fn the_page_of_a_message_shows_its_trace() {
         (TraceType::SubBefore, "ID", "billing", false),
         (TraceType::SubAfter, "ID", "billing", false),
     ];
+
     let body = steps.map(|(trace_type, id, group, success)| {
         let record = TraceRecord {
             trace_type,
@@ -93,6 +94,7 @@ async fn the_page_of_a_message_shows_its_trace() {
     client
         .produce("traces", 0, &body.concat(), "KEYS\u{1}ID\u{2}")
         .await;
+
     let texts = [
         ">sent</span> 42 ms",
         ">received</span>",

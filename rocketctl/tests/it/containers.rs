@@ -105,6 +105,7 @@ impl ContainerProcess {
             .unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_rocketctl"));
         command.env_clear().stdout(Stdio::null());
+
         for argument in container.args.iter().flatten() {
             command.arg(match argument.split_once('=') {
                 Some(("--listen", _)) => format!("--listen={address}"),
@@ -113,6 +114,7 @@ impl ContainerProcess {
                 None => argument.clone(),
             });
         }
+
         for variable in container.env.iter().flatten() {
             let secret = variable
                 .value_from
@@ -125,6 +127,7 @@ impl ContainerProcess {
             };
             command.env(&variable.name, value);
         }
+
         let child = command.spawn().unwrap();
         Self { child, address }
     }
@@ -203,6 +206,7 @@ fn backup_and_restore_containers_work_with_users_and_tls() {
     let sidecar = back_up(&f, &broker_pod(&spec));
     let agent = sidecar.address.to_string();
     let runtime = tokio::runtime::Runtime::new().unwrap();
+
     let request_backup = |secret: Option<&str>| {
         let request = BackupAgentRequest {
             name: "monday".to_owned(),
@@ -218,6 +222,7 @@ fn backup_and_restore_containers_work_with_users_and_tls() {
             "its sidecar refuses the request: 401 Unauthorized"
         );
     }
+
     let secret = secret_value(&f, "demo-rocketmq-internal", "password");
     eventually_blocking("the named backup", || {
         let progress = request_backup(Some(&secret)).unwrap();

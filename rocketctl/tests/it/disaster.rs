@@ -224,6 +224,7 @@ fn a_broker_does_not_begin_empty_while_the_backups_cannot_be_listed() {
         ]);
         command.args(paths).output().unwrap()
     };
+
     let bucket = told.join("bucket");
     assert!(!restore(&bucket).status.success());
     fs::create_dir(&bucket).unwrap();
@@ -290,6 +291,7 @@ async fn a_running_sidecar_takes_a_private_ca_and_new_keys() {
         .unwrap();
     let tls = TlsAcceptor::from(std::sync::Arc::new(config));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+
     // The next request; `None` if the client does not trust the server.
     let next_request = async || {
         let (stream, _) = listener.accept().await.unwrap();
@@ -301,12 +303,14 @@ async fn a_running_sidecar_takes_a_private_ca_and_new_keys() {
         stream.flush().await.ok()?;
         Some(text(&request[..length]))
     };
+
     fs::create_dir(&secret).unwrap();
     let set = |key: &str, value: &str| fs::write(secret.join(key), value).unwrap();
     let port = listener.local_addr().unwrap().port();
     set("AWS_ENDPOINT_URL", &format!("https://localhost:{port}"));
     set("AWS_SECRET_ACCESS_KEY", "secret");
     let store = f.directory.path().to_str().unwrap();
+
     let mut command = f.command(&[
         "backup",
         "create",
@@ -319,6 +323,7 @@ async fn a_running_sidecar_takes_a_private_ca_and_new_keys() {
         .env("ROCKETCTL_S3_DIR", &secret)
         .env("AWS_ACCESS_KEY_ID", "first")
         .stderr(Stdio::null());
+
     let _sidecar = tokio::process::Command::from(command)
         .kill_on_drop(true)
         .spawn()

@@ -115,6 +115,7 @@ fn the_first_message_page_shows_what_its_commands_print() {
         });
         Vec::from_iter(words).join(" ")
     };
+
     let f = LocalClusterFixture::new();
     let pairs = Vec::from_iter(code_blocks(page, "sh\n").zip(code_blocks(page, "text\n")));
     assert_eq!(pairs.len(), 4);
@@ -126,6 +127,7 @@ fn the_first_message_page_shows_what_its_commands_print() {
             assert!(printed.contains(&expected), "{expected}: {printed:#?}");
         }
     }
+
     for line in ["health --sampel 1s", "health --local other"] {
         f.fails(3, &words(line));
     }
@@ -227,6 +229,7 @@ fn a_broker_that_is_away_is_named_as_the_reason() {
     kill_process(pid(&broker), Signal::STOP).unwrap();
     let health = text(&f.run(&["health"]).stdout);
     assert_has(&health, "The broker demo-broker-0-0 of broker-0");
+
     let timeout = f.fails(1, &words("broker status -b demo-broker-0-0"));
     assert_has(&timeout, "demo-broker-0-0 did not answer");
     let admin = ::admin::AdminClient::new(
@@ -238,6 +241,7 @@ fn a_broker_that_is_away_is_named_as_the_reason() {
         .enable_all()
         .build();
     runtime.unwrap().block_on(gone).unwrap();
+
     for line in [
         "send -t t -m x",
         "consume -t t --from-first",
@@ -249,11 +253,13 @@ fn a_broker_that_is_away_is_named_as_the_reason() {
     ] {
         assert_has(&f.fails(1, &words(line)), "no broker is registered");
     }
+
     let mut consume = f.command(&words("consume -t t"));
     let mut waiting = Foreground(consume.stderr(Stdio::piped()).spawn().unwrap());
     let mut notes = BufReader::new(waiting.0.stderr.take().unwrap()).lines();
     let note = notes.next().unwrap().unwrap();
     assert_has(&note, "waiting: no broker is registered");
+
     eventually_blocking("the failed probes", || {
         f.pod("demo-broker-0-0")["phase"] == "NotReady"
     });

@@ -20,6 +20,7 @@ fn promote_pod(f: &LocalClusterFixture, spec: &Value, pod: &str) -> Output {
     };
     let objects = build(&containers::validated(spec));
     let brokers = objects.stateful_sets.last().unwrap().spec.as_ref().unwrap();
+
     for (component, port) in [("broker", BROKER_PORT), ("namesrv", NAME_SERVER_PORT)] {
         let mut items = Vec::new();
         for pod in f
@@ -41,11 +42,13 @@ fn promote_pod(f: &LocalClusterFixture, spec: &Value, pod: &str) -> Output {
             );
             items.push(item);
         }
+
         answer(
             format!("get pods -l {LABEL_CLUSTER}=demo,{LABEL_COMPONENT}={component} -o json"),
             json!({"items": items}).to_string(),
         );
     }
+
     let status: Value = serde_json::from_str(&f.ok(&["status", "-o", "json"])).unwrap();
     let secrets = Path::new(status[0]["data"].as_str().unwrap()).join("secrets");
     let name = |entry: &std::fs::DirEntry| entry.file_name().into_string().unwrap();
@@ -57,6 +60,7 @@ fn promote_pod(f: &LocalClusterFixture, spec: &Value, pod: &str) -> Output {
         let arguments = format!("get secret {} -o json", name(&secret));
         answer(arguments, json!({"data": data}).to_string());
     }
+
     // A file that this process has written may be open in a child of another test, and then it
     // cannot be executed.
     let kubectl = directory.path().join("kubectl");
@@ -67,6 +71,7 @@ fn promote_pod(f: &LocalClusterFixture, spec: &Value, pod: &str) -> Output {
         .arg(KUBECTL)
         .status();
     assert!(installed.unwrap().success());
+
     let mut command = f.command(&["kubectl-rocket", "promote", pod, "demo"]);
     command.env("KUBECTL", kubectl).output().unwrap()
 }
@@ -206,6 +211,7 @@ fn fixed_roles_are_refused_with_the_remedy() {
             "{refusal}"
         );
     }
+
     assert!(
         f.fails(1, &["promote", "other"])
             .contains("there is no broker other")

@@ -160,12 +160,14 @@ fn a_restart_of_standalone_keeps_the_settings_that_it_is_not_given() {
         server.await_line("RocketCluster is ready");
         assert_eq!(server.stop(), Some(0));
     }
+
     let topics = &saved(&f, "topics.json")["topicConfigTable"];
     let shape =
         |name: &str| ["readQueueNums", "writeQueueNums", "perm"].map(|k| topics[name][k].clone());
     assert_eq!([shape("orders"), shape("other")], [[16, 16, 4], [16, 2, 6]]);
     assert_eq!(topics["orders"]["attributes"]["message.type"], "FIFO");
     assert_eq!(topics["other"]["attributes"]["message.type"], "NORMAL");
+
     let group = &saved(&f, "subscriptionGroup.json")["subscriptionGroupTable"]["billing"];
     assert_eq!(group["retryMaxTimes"], 3);
     assert_eq!(group["consumeMessageOrderly"], true);

@@ -15,6 +15,7 @@ fn only_the_most_recent_member_of_a_java_group_is_converted() {
     tar::Archive::new(&archive[..]).unpack(dir).unwrap();
     let path = |name: &str| dir.join(name).to_str().unwrap().to_owned();
     let members = ["n0", "n1", "n2"];
+
     let ends = members.map(|id| {
         let root = path(&format!("4.9.7-dledger/{id}"));
         let text = format!(
@@ -24,6 +25,7 @@ fn only_the_most_recent_member_of_a_java_group_is_converted() {
         let end = fixture.ok(&["store", "inspect-dledger", "-c", &path(id)]);
         format!("--other={}", end.trim())
     });
+
     let to = path("new");
     // n2 has the most entries, but of an old term.
     for id in ["n2", "n1", "n0"] {
@@ -39,5 +41,6 @@ fn only_the_most_recent_member_of_a_java_group_is_converted() {
             assert!(!dir.join("new").exists());
         }
     }
+
     assert!(dir.join("new/dledger-n0/restored").exists());
 }

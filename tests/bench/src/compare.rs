@@ -363,6 +363,7 @@ pub(super) fn run(args: &BenchCompareArgs) -> Result<()> {
     } else {
         args.rows.clone()
     };
+
     if let Some(file) = &args.write {
         let text =
             fs::read_to_string(file).with_context(|| format!("reading {}", file.display()))?;
@@ -372,6 +373,7 @@ pub(super) fn run(args: &BenchCompareArgs) -> Result<()> {
                 .with_context(|| format!("{} has no place for the row", file.display()))?;
         }
     }
+
     let name = format!("bench-compare-{}", std::process::id());
     let bench = BenchContext {
         args,
@@ -384,6 +386,7 @@ pub(super) fn run(args: &BenchCompareArgs) -> Result<()> {
         cache: cache_dir()?,
         warmed: RefCell::default(),
     };
+
     let run = describe_run();
     println!("{run}");
     let mut failed = Vec::new();
@@ -409,6 +412,7 @@ pub(super) fn run(args: &BenchCompareArgs) -> Result<()> {
             }
         }
     }
+
     ensure!(failed.is_empty(), "not measured: {}", failed.join(", "));
     Ok(())
 }
@@ -457,6 +461,7 @@ pub(super) fn for_check<T>(
         write: None,
         work_dir: args.work_dir.clone(),
     };
+
     let bench = BenchContext {
         dir: args
             .work_dir
@@ -469,6 +474,7 @@ pub(super) fn for_check<T>(
         warmed: RefCell::default(),
     };
     fs::create_dir_all(&bench.dir)?;
+
     let measured = measure(&bench);
     let _ = fs::remove_dir_all(&bench.dir);
     measured
@@ -627,6 +633,7 @@ impl BenchContext<'_> {
                 servers.freeze(true)?;
                 report
             };
+
         original.freeze(true)?;
         ours.freeze(true)?;
         let upstream_warm = if original.side == BrokerImplementation::Original {
@@ -638,12 +645,14 @@ impl BenchContext<'_> {
             measure(original, SHORT_WARMUP, 0.0)?;
             None
         };
+
         measure(ours, SHORT_WARMUP, 0.0)?;
         let seconds = match load(ours).subscribers {
             Some(_) => (self.args.duration / SYNC_PERIOD).ceil() * SYNC_PERIOD,
             None => self.args.duration,
         };
         let mut pairs = Vec::new();
+
         for n in 1..=self.args.pairs {
             let a = measure(original, seconds, SHORT_WARMUP)?;
             let b = measure(ours, seconds, SHORT_WARMUP)?;
@@ -656,6 +665,7 @@ impl BenchContext<'_> {
                 let failed = format!("{label} had {} failures in pair {n}", a.failures);
                 self.warmed.borrow_mut().push(failed);
             }
+
             eprintln!("{label} pair {n}: {}", describe_pair(&a, &b));
             ensure!(
                 b.failures == 0,
@@ -665,6 +675,7 @@ impl BenchContext<'_> {
             );
             pairs.push((a, b));
         }
+
         original.freeze(false)?;
         ours.freeze(false)?;
         Ok(measures
@@ -713,6 +724,7 @@ impl BenchContext<'_> {
                 "–"
             }
         );
+
         for line in lines {
             let _ = writeln!(
                 t,
@@ -730,6 +742,7 @@ impl BenchContext<'_> {
                 }
             );
         }
+
         t
     }
 }
@@ -778,6 +791,7 @@ fn describe_pair(a: &BenchLoadReport, b: &BenchLoadReport) -> String {
         a.p99_ms,
         b.p99_ms,
     );
+
     if a.failures + b.failures > 0 {
         let _ = write!(text, "; failures {} and {}", a.failures, b.failures);
     }
@@ -788,6 +802,7 @@ fn describe_pair(a: &BenchLoadReport, b: &BenchLoadReport) -> String {
             b.client_cores
         );
     }
+
     text
 }
 
@@ -818,6 +833,7 @@ impl ComparedBenchMetric {
         } else {
             ""
         };
+
         BenchResultRow {
             throughput: upstream_warm
                 .filter(|_| self.more_is_better)
@@ -983,6 +999,7 @@ mod tests {
             results.summary(),
             "{hint}"
         );
+
         let chart = fs::read_to_string(page.with_file_name(CHART)).unwrap();
         assert_eq!(chart, results.chart(), "{hint}");
         let deliveries = fs::read_to_string(page.with_file_name(DELIVERY_CHART)).unwrap();

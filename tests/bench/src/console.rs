@@ -97,6 +97,7 @@ pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         let seconds = began.elapsed().as_secs_f64();
         let busy = (cpu()? - busy) / seconds - idle;
         let open = format!("{cluster} a browser shows the {page},");
+
         lines.extend([
             BenchResultRow::at_most(
                 format!("{open} requests to all brokers"),

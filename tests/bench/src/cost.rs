@@ -294,6 +294,7 @@ fn instructions(
         format!("--callgrind-out-file={}", out.display()),
     ];
     let servers = bench.start_under(&wrap, conf)?;
+
     let count = |on: &str| -> Result<()> {
         let output = Command::new("callgrind_control")
             .args(["-i", on, &servers.broker_pid().to_string()])
@@ -305,6 +306,7 @@ fn instructions(
         );
         Ok(())
     };
+
     let _open = before(&servers)?;
     count("on")?;
     let messages = measured(&servers)?;
@@ -317,6 +319,7 @@ fn instructions(
             .find_map(|line| line.strip_prefix("totals: "))?;
         line.split_ascii_whitespace().next()?.parse::<f64>().ok()
     })?;
+
     if let Some(profile) = profile {
         fs::copy(&out, profile).with_context(|| format!("writing {}", profile.display()))?;
     }
@@ -362,6 +365,7 @@ fn calls(
     let servers = bench.start_under(&wrap, CONF)?;
     let _open = before(&servers)?;
     let messages = load(&servers)?;
+
     drop(servers);
     let calls = |text: &str, name: &str| -> Option<f64> {
         let line = text
@@ -411,10 +415,12 @@ pub(super) fn check(args: &BenchCostCheckArgs) -> Result<()> {
             Ok(over)
         })
         .context("measuring what a message costs")?;
+
         if left.is_empty() {
             return Ok(());
         }
     }
+
     let over: Vec<&str> = left
         .into_iter()
         .map(PerMessageCostMetric::description)

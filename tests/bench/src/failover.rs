@@ -182,6 +182,7 @@ fn change_masters(
     clients.wait_for_next_route(started)?;
     let count = u32::try_from(bench.args.events)?;
     let mut all = Vec::new();
+
     for n in 0..count {
         // The gap may depend on the time until the next poll, so events are spread evenly.
         let phase = ROUTE_POLL_INTERVAL * (2 * n + 1) / (2 * count);
@@ -202,6 +203,7 @@ fn change_masters(
         );
         all.push(gaps);
     }
+
     let producer = || all.iter().map(|gaps| gaps.producer);
     let consumer = || all.iter().map(|gaps| gaps.consumer);
     Ok(FailoverResult {
@@ -231,6 +233,7 @@ fn kill_rows(
         }
     };
     let mut producer_median = row("producer's gap, median", |r| r.producer_median, None);
+
     if let Some(apache) = apache {
         producer_median.bar = "≥ 5×".to_owned();
         producer_median.met = Some(ours.producer_median * 5.0 <= apache.producer_median);
@@ -278,6 +281,7 @@ pub(super) fn throughput(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>
     for (sync, name) in [(true, "sync"), (false, "async")] {
         let mode = BenchDeploymentMode::Slave { sync };
         let fixed = bench.start(BrokerImplementation::Baseline, mode, ASYNC)?;
+
         // A sync master must not become faster by dropping its slave.
         let keys = format!("{ASYNC}minInSyncReplicas={}\n", 1 + u8::from(sync));
         let mode = BenchDeploymentMode::Controller { sync };
@@ -291,11 +295,13 @@ pub(super) fn throughput(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>
                 &[ComparedBenchMetric::tps(0.97)],
             )?);
         }
+
         ensure!(
             elected.wait_for_election(0)? == epoch,
             "the master changed under load"
         );
     }
+
     Ok(lines)
 }
 
@@ -319,6 +325,7 @@ mod tests {
             (27, "consumed 1"),
         ]
         .map(|(second, line)| (at(second), ClientEvent::parse(line).unwrap()));
+
         let expected = ClientGaps {
             producer: 3.0,
             consumer: 7.0,

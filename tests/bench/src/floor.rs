@@ -121,6 +121,7 @@ fn run_master(listener: &TcpListener, log: &File, replicas: &[SocketAddr]) -> Re
         EventData::new_u64(LISTENER),
         EventFlags::IN,
     )?;
+
     let mut broker = FloorBroker::default();
     let mut events = Vec::with_capacity(MAX_EVENTS);
     loop {
@@ -156,6 +157,7 @@ fn run_master(listener: &TcpListener, log: &File, replicas: &[SocketAddr]) -> Re
                 }
             }
         }
+
         log.write_all_at(&broker.unwritten, broker.written_offset)?;
         broker.written_offset += broker.unwritten.len() as u64;
         for replica in &mut replicas {
@@ -165,6 +167,7 @@ fn run_master(listener: &TcpListener, log: &File, replicas: &[SocketAddr]) -> Re
             broker.confirm(broker.written_offset);
         }
         broker.unwritten.clear();
+
         for id in broker.unflushed.drain(..) {
             let connection = &mut broker.connections[id];
             // The next read tells that the peer is gone.
@@ -204,6 +207,7 @@ impl FloorBroker {
         }
         .map(|key| value(header, key));
         let name = format!("{topic}/{queue}");
+
         if code == SEND_MESSAGE_V2 {
             let size = RECORD_HEAD + body.len() + RECORD_TAIL;
             let mut record = vec![0; size];
@@ -219,6 +223,7 @@ impl FloorBroker {
             });
             return Ok(());
         }
+
         let queue = self.queues.entry(name).or_default();
         let mut lag = 0;
         if code == PULL_MESSAGE {
@@ -228,6 +233,7 @@ impl FloorBroker {
                 return Ok(());
             }
         }
+
         queue.respond(&mut self.connections[id].output, opaque, lag);
         self.unflushed.push(id);
         Ok(())

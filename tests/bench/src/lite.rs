@@ -161,6 +161,7 @@ impl LiteClient {
                 .with_ext("pollTime", POLL_TIME.as_millis().to_string())
                 .with_ext("bornTime", now.to_string())
                 .with_ext("attemptId", format!("{client}-{attempt}"));
+
             let codes = [response_code::SUCCESS, response_code::POLLING_TIMEOUT];
             // Like a stock client, it asks again if a pop gets no response.
             let popped = tokio::time::timeout(2 * POLL_TIME, self.call(pop, &codes)).await;
@@ -168,6 +169,7 @@ impl LiteClient {
                 continue;
             };
             let mut acks = Vec::new();
+
             for record in message::records(&popped.body) {
                 let (topic, offset) = lite::position(record?.properties).context("a lite topic")?;
                 let time = popped.ext("popTime").context("popTime")?;
@@ -181,9 +183,11 @@ impl LiteClient {
                     .with_ext("extraInfo", handle);
                 acks.push(self.call(ack, &[response_code::SUCCESS]));
             }
+
             let count = future::try_join_all(acks).await?.len();
             delivered.fetch_add(count as u64, Ordering::Relaxed);
         }
+
         Ok(())
     }
 }
@@ -213,6 +217,7 @@ pub(super) fn many(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let filled = resident(&ours)?;
     let files = count_files(&ours.store())?;
     let mut times = Vec::new();
+
     for _ in 0..3 {
         ours.kill()?;
         times.push(ours.restart()?.as_secs_f64());
@@ -221,6 +226,7 @@ pub(super) fn many(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let admin = AdminClient::new(RemotingClient::default(), "");
     let end = runtime.block_on(admin.max_offset(&client.broker, &last, 0))?;
     ensure!(end == 1, "{last} ends at {end} after the restart");
+
     let what = "1,000,000 lite topics with one message each";
     Ok(vec![
         BenchResultRow::at_most(format!("{what}: memory"), filled as f64 / MIB, "MiB", 200.0),
@@ -245,11 +251,13 @@ async fn deliver(servers: &BenchCluster, rounds: usize) -> Result<(f64, f64)> {
     producer.send(0..CONSUMED_TOPICS).await?;
     let delivered = Arc::new(AtomicU64::new(0));
     let mut consumers = JoinSet::new();
+
     for number in 0..CLIENTS {
         let client = LiteClient::new(servers);
         client.subscribe(number).await?;
         consumers.spawn(client.consume(number, Arc::clone(&delivered)));
     }
+
     let count = || delivered.load(Ordering::Relaxed);
     let mut costs = Vec::new();
     for round in 0..=rounds {
@@ -261,6 +269,7 @@ async fn deliver(servers: &BenchCluster, rounds: usize) -> Result<(f64, f64)> {
             let first = (round as u64 * ROUND_MESSAGES) % CONSUMED_TOPICS;
             producer.send(first..first + ROUND_MESSAGES).await?;
         }
+
         let mut last = (count(), Instant::now());
         while count() < before + expected && last.1.elapsed() < QUIET_TIME {
             if let Some(ended) = consumers.try_join_next() {
@@ -271,12 +280,14 @@ async fn deliver(servers: &BenchCluster, rounds: usize) -> Result<(f64, f64)> {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+
         let messages = count() - before;
         let cost = (process::cpu_seconds(pid)? - cpu) * 1e6 / messages as f64;
         eprintln!(
             "{:?}, round {round}: {messages} messages, {cost:.1} µs",
             servers.side
         );
+
         // Upstream can miss a message until its next periodic search.
         let least = match servers.side {
             BrokerImplementation::Original => expected * 9 / 10,
@@ -285,6 +296,7 @@ async fn deliver(servers: &BenchCluster, rounds: usize) -> Result<(f64, f64)> {
         ensure!(messages >= least, "only {messages} messages were delivered");
         costs.extend((round > 0).then_some(cost));
     }
+
     let memory = process::memory(pid)?.1 as f64 / MIB;
     Ok((median(costs.into_iter()), memory))
 }
@@ -319,6 +331,7 @@ pub(super) fn send(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     make_topic(&ours, "Ordinary", 4)?;
     let lite = format!("{}\u{1}{NAME_PATTERN}\u{2}", lite::LITE_TOPIC_PROPERTY);
     let mut lines = Vec::new();
+
     for (connections, window) in [(64, 1), (16, 32)] {
         let rate = |topic: &str, properties: &str| {
             rustix::fs::sync();
@@ -332,6 +345,7 @@ pub(super) fn send(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             ensure!(report.failures == 0, "refused: {:?}", report.first_failure);
             Ok(report.messages_per_second)
         };
+
         let mut ratios = Vec::new();
         for _ in 0..bench.args.pairs {
             let plain = rate("Ordinary", "")?;
@@ -339,6 +353,7 @@ pub(super) fn send(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             eprintln!("lite sends {connections}x{window}: {plain:.0} and {lite:.0} /s");
             ratios.push(lite / plain);
         }
+
         let ratio = median(ratios.into_iter());
         let what = format!("sends to 100,000 lite topics / ordinary ones, {connections}x{window}");
         lines.push(BenchResultRow {
@@ -347,5 +362,6 @@ pub(super) fn send(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             ..BenchResultRow::reported(what, ratio, "×")
         });
     }
+
     Ok(lines)
 }

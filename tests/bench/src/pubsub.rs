@@ -89,6 +89,7 @@ fn compare(
         grpc: is_grpc.then(|| servers.grpc()),
         ..workload(servers, Some(rate))
     };
+
     if other.side == BrokerImplementation::Original {
         // At a fixed rate the JIT compiler takes all spare CPU time, so a cold JVM has a constant
         // cost per message and would count as warm.
@@ -97,6 +98,7 @@ fn compare(
             ..load(other, rates[0])
         })?;
     }
+
     for &rate in rates {
         lines.extend(bench.pairs(
             &format!("{label}, {rate}/s"),
@@ -105,6 +107,7 @@ fn compare(
             &ComparedBenchMetric::of_deliveries(rate, bars),
         )?);
     }
+
     Ok(lines)
 }
 

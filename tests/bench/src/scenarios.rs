@@ -48,6 +48,7 @@ pub(super) fn send(
             BenchDeploymentMode::Alone,
             ASYNC,
         )?;
+
         let metrics = if side == BrokerImplementation::Original {
             vec![
                 ComparedBenchMetric::tps(2.5),
@@ -68,6 +69,7 @@ pub(super) fn send(
             &metrics,
         )?);
     }
+
     Ok(lines)
 }
 
@@ -84,6 +86,7 @@ pub(super) fn tail_latency(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRo
     bench.warm(saturate)?;
     let runs = (0..bench.args.pairs).map(|_| Ok(saturate()?.messages_per_second));
     let rate = (0.8 * median(runs.collect::<Result<Vec<f64>>>()?.into_iter())).round();
+
     bench.pairs(
         &format!("open loop {rate}/s on 64 connections"),
         [&original, &start(BrokerImplementation::Ours)?],
@@ -111,6 +114,7 @@ pub(super) fn transactions(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRo
         BenchDeploymentMode::Alone,
         ASYNC,
     )?;
+
     bench.pairs(
         "transactions 64x1",
         [&original, &ours],
@@ -133,6 +137,7 @@ pub(super) fn open(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         BenchDeploymentMode::Alone,
         ASYNC,
     )?;
+
     bench.pairs(
         "open loop 5,000/s",
         [&original, &ours],
@@ -180,6 +185,7 @@ pub(super) fn pull(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         BenchDeploymentMode::Alone,
         ASYNC,
     )?;
+
     for servers in [&original, &ours] {
         run_until(&sends(servers, 4, 4), MESSAGES)?;
     }
@@ -232,6 +238,7 @@ pub(super) fn filter(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         BenchDeploymentMode::Alone,
         &conf,
     )?;
+
     for servers in [&original, &ours] {
         let load = filtered(sends(servers, 4, 64));
         run_until(&BenchWorkload { queues: 1, ..load }, MESSAGES)?;
@@ -287,11 +294,13 @@ pub(super) fn timers(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             BenchResultRow::at_most(format!("{what} kill -9 to registered"), again, "s", 1.0),
         ]);
     }
+
     let ours = bench.start(
         BrokerImplementation::Ours,
         BenchDeploymentMode::Alone,
         ASYNC,
     )?;
+
     // Long enough for a slow machine to accept all of them.
     let due = SystemTime::now() + Duration::from_secs(20);
     let due_ms = due.duration_since(SystemTime::UNIX_EPOCH)?.as_millis();
@@ -355,6 +364,7 @@ pub(super) fn grpc(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         BenchDeploymentMode::Grpc,
         LONG_QUEUE_WAIT_CONF,
     )?;
+
     make_topic(&original, POPPED, 4)?;
     make_topic(&ours, POPPED, 4)?;
     let mut lines = Vec::new();
@@ -374,6 +384,7 @@ pub(super) fn grpc(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             ],
         )?);
     }
+
     lines.extend(popping(
         bench,
         "gRPC receive of 32, 4x1",
@@ -396,6 +407,7 @@ pub(super) fn pop(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         BenchDeploymentMode::Grpc,
         LONG_QUEUE_WAIT_CONF,
     )?;
+
     make_topic(&original, POPPED, 4)?;
     make_topic(&ours, POPPED, 4)?;
     popping(
@@ -423,6 +435,7 @@ fn popping(
         };
         run_until(&load, bench.args.backlog)?;
     }
+
     let run = Cell::new(0);
     let group = || format!("bench-{}", run.get());
     bench.prepared_pairs(
@@ -477,6 +490,7 @@ pub(super) fn leases(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         ..sends(&ours, 16, 32)
     };
     run_until(&load, POPS + POPS / 10)?;
+
     // The memory of plain messages is used in both cases.
     let (before, _) = process::memory(ours.broker_pid())?;
     let load = BenchWorkload {
@@ -489,6 +503,7 @@ pub(super) fn leases(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         ..load
     };
     run_until(&load, POPS)?;
+
     let (after, _) = process::memory(ours.broker_pid())?;
     ours.kill()?;
     let again = ours.restart()?.as_secs_f64();
@@ -523,6 +538,7 @@ pub(super) fn memory(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     )?;
     let (original_idle, _) = process::memory(original.broker_pid())?;
     let (idle, _) = process::memory(ours.broker_pid())?;
+
     for servers in [&original, &ours] {
         for window in [1, 8] {
             load::run(&BenchWorkload {
@@ -531,6 +547,7 @@ pub(super) fn memory(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             })?;
         }
     }
+
     let (_, original_loaded) = process::memory(original.broker_pid())?;
     let (_, loaded) = process::memory(ours.broker_pid())?;
     let line = |what: &str, original: u64, ours: u64, bar| {
@@ -538,6 +555,7 @@ pub(super) fn memory(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         let ours = ours as f64 / MIB;
         BenchResultRow::at_most(what, ours, "MiB", bar).upstream(original, "MiB", original / ours)
     };
+
     Ok(vec![
         line("RSS right after the start", original_idle, idle, 25.0),
         line(
@@ -560,6 +578,7 @@ pub(super) fn signed(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         "accounts:\n- {{accessKey: {}, secretKey: {}, defaultTopicPerm: PUB|SUB}}\n",
         user.access_key, user.secret_key
     );
+
     // Upstream looks for the file in its home directory.
     let directory = bench.dir.join("original/b0/home/conf");
     fs::create_dir_all(&directory)?;
@@ -576,6 +595,7 @@ pub(super) fn signed(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         BenchDeploymentMode::Alone,
         &conf,
     )?;
+
     for servers in [&original, &ours] {
         let unsigned = load::accepts_sends(servers.broker);
         ensure!(!unsigned, "a broker takes sends that nobody has signed");
@@ -605,6 +625,7 @@ pub(super) fn tls(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             original.log()?.contains("Using OpenSSL provider"),
             "upstream uses Java's own TLS, which is slower"
         );
+
         lines.extend(bench.pairs(
             &format!("sends with TLS 1.3 {connections}x{window}"),
             [&original, &ours],
@@ -615,6 +636,7 @@ pub(super) fn tls(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             &[ComparedBenchMetric::cpu(3.0), ComparedBenchMetric::tps(1.0)],
         )?);
     }
+
     Ok(lines)
 }
 
@@ -761,6 +783,7 @@ pub(super) fn start(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         );
         up.push(servers::time_up(&bench.dir.join(format!("up-{n}")))?);
     }
+
     let original = bench
         .start(
             BrokerImplementation::Original,
@@ -770,6 +793,7 @@ pub(super) fn start(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         .started_in;
     let ms = |took: &Duration| took.as_secs_f64() * 1e3;
     let cold = median(cold.iter().map(ms));
+
     Ok(vec![
         BenchResultRow::at_most(
             format!("cold start, empty store (ours: to registered, median of {STARTS}; upstream: to open port, once)"),
@@ -803,6 +827,7 @@ pub(super) fn restart(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             ..BenchWorkload::sends(ours.broker, 16, 32)
         };
         run_until(&load, messages)?;
+
         let mut times = Vec::new();
         for _ in 0..3 {
             // Adds messages that the last recovery has not read.
@@ -810,6 +835,7 @@ pub(super) fn restart(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             ours.kill()?;
             times.push(ours.restart()?.as_secs_f64());
         }
+
         lines.push(BenchResultRow::at_most(
             format!(
                 "kill -9 to registered again, {messages} x 1 KiB in {queues} queues, median of 3"
@@ -819,6 +845,7 @@ pub(super) fn restart(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             bar,
         ));
     }
+
     Ok(lines)
 }
 
@@ -831,6 +858,7 @@ pub(super) fn queues(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     )?;
     make_topic(&ours, "Few", 4)?;
     make_topic(&ours, "Many", MANY)?;
+
     let run = |topic: &str, queues, seconds: f64| {
         load::run(&BenchWorkload {
             topic: topic.into(),
@@ -840,6 +868,7 @@ pub(super) fn queues(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             ..sends(&ours, 16, 8)
         })
     };
+
     // Writes to each queue once, so that its files exist.
     run("Many", MANY, 2.0)?;
     let mut growth = Vec::new();
@@ -855,6 +884,7 @@ pub(super) fn queues(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         many.push(b);
         growth.push(b / a);
     }
+
     Ok(vec![
         BenchResultRow::reported(
             "CPU per message, 4 queues in turn, 16x8",
@@ -882,6 +912,7 @@ pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         BenchDeploymentMode::Alone,
         ASYNC,
     )?;
+
     run_until(
         &BenchWorkload {
             kind: BenchWorkloadKind::Send { body_size: 100 },
@@ -890,6 +921,7 @@ pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         },
         messages,
     )?;
+
     let seconds = bench.args.duration;
     let hot = || {
         load::run(&BenchWorkload {
@@ -900,10 +932,12 @@ pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     };
     let mut kept = Vec::new();
     let mut read = Vec::new();
+
     for n in 1..=bench.args.pairs {
         let alone = hot()?;
         rustix::fs::sync();
         drop_page_cache(&ours.store().join("commitlog"))?;
+
         // The consumer reads the whole backlog again and again, with one connection and one call at
         // a time.
         let reader = BenchWorkload {
@@ -925,6 +959,7 @@ pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         kept.push(beside.messages_per_second / alone.messages_per_second);
         read.push(reading.messages_per_second);
     }
+
     let loss = 100.0 * (1.0 - median(kept.into_iter()));
     Ok(vec![
         BenchResultRow::at_most(
@@ -964,6 +999,7 @@ pub(super) fn stall(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         ..sends(&ours, 16, 16)
     })?;
     ensure!(rate.failures == 0, "refused: {:?}", rate.first_failure);
+
     Ok(vec![
         BenchResultRow::at_most(
             "p99 of 5,000 sends a second, ASYNC_FLUSH, each fdatasync 200 ms late",
@@ -988,6 +1024,7 @@ pub(super) fn throttled(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>>
         requests_per_second: Some(5_000.0),
         ..sends(&ours, 16, 16)
     })?;
+
     Ok(vec![
         BenchResultRow::reported(
             "p99 of 5,000 sends a second on a slow device",
@@ -1019,6 +1056,7 @@ pub(super) fn first_second(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRo
         eprintln!("first second: {first:.0}/s, then {after:.0}/s");
         ratios.push(first / after);
     }
+
     let ratio = median(ratios.into_iter());
     Ok(vec![BenchResultRow {
         bar: "≥ 0.9×".into(),
@@ -1060,6 +1098,7 @@ pub(super) fn sync_master(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow
             )?);
         }
     }
+
     let baseline = bench.start(
         BrokerImplementation::Baseline,
         BenchDeploymentMode::Slave { sync: false },
@@ -1070,6 +1109,7 @@ pub(super) fn sync_master(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow
         BenchDeploymentMode::Slave { sync: true },
         ASYNC,
     )?;
+
     for (connections, window) in [(64, 1), (16, 32)] {
         lines.extend(bench.pairs(
             &format!("ours SYNC_MASTER against ours ASYNC_MASTER {connections}x{window}"),
@@ -1081,6 +1121,7 @@ pub(super) fn sync_master(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow
             ],
         )?);
     }
+
     Ok(lines)
 }
 
@@ -1110,6 +1151,7 @@ pub(super) fn dledger(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             )?);
         }
     }
+
     let original = bench.start(
         BrokerImplementation::Original,
         BenchDeploymentMode::Dledger,
@@ -1182,6 +1224,7 @@ pub(super) fn topic_change(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRo
             BenchResultRow::at_most("ratio", many / few, "×", 2.0),
         ]);
     }
+
     Ok(lines)
 }
 
@@ -1199,6 +1242,7 @@ fn topic_change_ms(
         write_queue_nums: queues,
         ..TopicConfig::default()
     };
+
     with_admin(&servers, async |admin, broker| {
         let topic_config_list = (0..topic_count).map(|number| topic(number, 4)).collect();
         let topics = CreateTopicListRequestBody { topic_config_list };

@@ -167,6 +167,7 @@ impl BenchCluster {
             at: 0,
             started_in: Duration::ZERO,
         };
+
         // The master comes last, because it connects to the others.
         for n in (0..mode.brokers()).rev() {
             let (role, listen) = match (n, mode) {
@@ -188,6 +189,7 @@ impl BenchCluster {
                 .brokers
                 .insert(0, start_broker(&mut command, &home, &|_| listens(listen))?);
         }
+
         Ok(floor)
     }
 
@@ -436,6 +438,7 @@ fn wait_for(child: &mut Child, log: &Path, up: impl Fn() -> bool) -> Result<()> 
         );
         std::thread::sleep(Duration::from_millis(1));
     }
+
     Ok(())
 }
 
@@ -472,12 +475,14 @@ fn broker_conf(
         port + 1,
         store.display()
     );
+
     if side != BrokerImplementation::Original {
         conf += &format!("httpPort={}\n", port + HTTP_PORT);
         if mode == BenchDeploymentMode::Grpc {
             conf += &format!("grpcServerPort={}\n", port + GRPC_PORT);
         }
     }
+
     let (id, role) = match (mode, n) {
         (BenchDeploymentMode::Slave { .. }, 1) => (1, "SLAVE"),
         (BenchDeploymentMode::Slave { sync: true }, _) => (0, "SYNC_MASTER"),
@@ -488,6 +493,7 @@ fn broker_conf(
     if mode == BenchDeploymentMode::Tls && side != BrokerImplementation::Original {
         conf += &format!("tlsConfigFile={}\n", tls.display());
     }
+
     if mode == BenchDeploymentMode::Dledger {
         let peers: Vec<String> = (0..MEMBERS)
             .map(|n| format!("n{n}-127.0.0.1:{}", port_of(n) + GROUP_PORT))
@@ -497,6 +503,7 @@ fn broker_conf(
             peers.join(";")
         );
     }
+
     if let BenchDeploymentMode::Controller { sync } = mode {
         conf += &format!(
             "enableControllerMode=true\ncontrollerAddr={}\nbrokerIP2=127.0.0.1\ntotalReplicas={}\nallAckInSyncStateSet={sync}\n",
@@ -504,6 +511,7 @@ fn broker_conf(
             mode.brokers()
         );
     }
+
     conf + extra
 }
 
@@ -520,6 +528,7 @@ fn name_server_conf(
             home.join("kv.json").display()
         );
     }
+
     if mode.has_controller() {
         let peers = mode.name_servers(side, CONTROLLER_PORT).into_iter();
         let peers: Vec<String> = (0..)
@@ -532,6 +541,7 @@ fn name_server_conf(
             home.join("controller").display()
         );
     }
+
     conf
 }
 
@@ -641,6 +651,7 @@ pub(super) fn start_under(
         if mode == BenchDeploymentMode::Tls {
             write_certificate(&home)?;
         }
+
         let mut broker = match (side, mode) {
             (BrokerImplementation::Original, BenchDeploymentMode::Grpc) => {
                 proxy(&jars, &home, heap, port, name_server_port)?
@@ -656,6 +667,7 @@ pub(super) fn start_under(
                 broker
             }
         };
+
         if let [program, arguments @ ..] = wrap {
             let mut wrapped = Command::new(program);
             wrapped
@@ -664,6 +676,7 @@ pub(super) fn start_under(
                 .args(broker.get_args());
             broker = wrapped;
         }
+
         let began = Instant::now();
         let up = |log: &Path| match (side, mode) {
             (BrokerImplementation::Original, BenchDeploymentMode::Grpc) => {
@@ -718,6 +731,7 @@ impl BenchCluster {
             (BrokerImplementation::Original, BenchDeploymentMode::Dledger) => 0..MEMBERS,
             _ => self.at..self.at + 1,
         };
+
         loop {
             for n in candidates.clone() {
                 self.broker.set_port(first + PORT_STEP * n as u16);
@@ -774,6 +788,7 @@ pub(super) fn time_up(dir: &Path) -> Result<Duration> {
         );
         Ok(())
     };
+
     let began = Instant::now();
     rocketctl(&["up", "-d", "-f", &file.display().to_string()])?;
     let took = began.elapsed();
@@ -875,6 +890,7 @@ fn proxy(jars: &Path, home: &Path, heap: &str, port: u16, name_server: u16) -> R
             port + PROXY_PORT,
         ),
     )?;
+
     let mut command = java(
         jars,
         home,
@@ -914,6 +930,7 @@ fn with_openssl(jars: &Path, home: &Path, heap: &str) -> Result<Command> {
                 .arg(format!("-DoutputDirectory={}", directory.display())),
         )?;
     }
+
     let command = java(jars, home, heap, Some(&directory), BROKER_CLASS)?;
     fs::write(
         home.join("home/conf/logback_broker.xml"),
@@ -924,6 +941,7 @@ fn with_openssl(jars: &Path, home: &Path, heap: &str) -> Result<Command> {
 </configuration>
 "#,
     )?;
+
     Ok(command)
 }
 
@@ -943,6 +961,7 @@ fn java(
         .collect();
     let home = dir.join("home");
     fs::create_dir_all(home.join("conf"))?;
+
     for file in [
         "logback_broker.xml",
         "logback_namesrv.xml",
@@ -955,6 +974,7 @@ fn java(
             "<configuration><root level=\"ERROR\"/></configuration>\n",
         )?;
     }
+
     let mut c = Command::new("java");
     c.args([
         "-server",
@@ -977,5 +997,6 @@ fn java(
     .arg("-cp")
     .arg(class_path.join(":"))
     .arg(class);
+
     Ok(c)
 }

@@ -138,6 +138,7 @@ impl SavedBenchResults {
 <text x="16" y="42" fill="#59636e">50 topics, two consumer groups. Lower is better; the scale is logarithmic.</text>
 <text x="336" y="328" text-anchor="middle" fill="#59636e">sends a second</text>
 "##.to_owned();
+
         for ms in (low..=high).map(|decade| 10f64.powi(decade)) {
             let _ = writeln!(
                 svg,
@@ -145,6 +146,7 @@ impl SavedBenchResults {
                 y(ms)
             );
         }
+
         for &rate in &rates {
             let _ = writeln!(
                 svg,
@@ -152,6 +154,7 @@ impl SavedBenchResults {
                 x(rate)
             );
         }
+
         let lines = [(false, 99), (false, 50), (true, 99), (true, 50)];
         for (row, (is_ours, percentile)) in (0..).zip(lines) {
             let (name, colour) = if is_ours {
@@ -176,6 +179,7 @@ impl SavedBenchResults {
                 legend + 4
             );
         }
+
         svg + "</svg>\n"
     }
 
@@ -201,6 +205,7 @@ impl SavedBenchResults {
 <text x="16" y="42" fill="#59636e">Bar: median of the pairs of runs. Line: their range.</text>
 "##
         );
+
         for (n, ratio) in self.ratios(true).enumerate() {
             let y = TOP + ROW * n + ROW / 2;
             let low = LEFT + ratio.low * scale;
@@ -215,6 +220,7 @@ impl SavedBenchResults {
                 ratio.median,
             );
         }
+
         let _ = writeln!(
             svg,
             r##"<path d="M{parity:.1} {TOP}V{bottom}" stroke="#59636e" stroke-dasharray="3"/>
@@ -222,6 +228,7 @@ impl SavedBenchResults {
 </svg>"##,
             bottom + 16
         );
+
         svg
     }
 }

@@ -182,6 +182,7 @@ fn run_mqadmin(
         &format!("accessKey: {ACCESS_KEY}\nsecretKey: {SECRET_KEY}\n"),
     );
     let mut tool = programs::java_client(sandbox, version);
+
     tool.args(jvm_options)
         .arg(programs::rocketmq_home(sandbox))
         .args([JAVA_CLIENT_CLASS, "commands", "--file"])

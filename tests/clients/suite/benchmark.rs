@@ -90,6 +90,7 @@ impl Benchmark {
                 .map(|found| found["count"].parse().unwrap())
                 .collect()
         };
+
         let report = cx.sandbox.wait_for(class, || {
             let stdout = process.stdout();
             let stderr = process.stderr();
@@ -109,6 +110,7 @@ impl Benchmark {
                 || failures(last) == failures(reports.next_back()?);
             works.then(|| last.to_owned())
         });
+
         cx.pass(format!("{class}: {report}"));
     }
 }

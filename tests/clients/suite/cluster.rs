@@ -190,6 +190,7 @@ impl Cluster {
         .set("namesrvAddr", &self.name_server)
         .set("storePathCommitLog", format!("{store}/commitlog"))
         .set("storePathRootDir", store);
+
         match self.broker_implementation {
             Implementation::Ours => broker
                 .set("bindAddress", address.ip())
@@ -219,6 +220,7 @@ impl Cluster {
             self.sandbox.start_server(&broker.process_name, command);
             self.brokers.push(broker);
         }
+
         self.sandbox.wait_for("the brokers are registered", || {
             block_on(self.admin.cluster_info()).is_ok_and(|info| {
                 let groups = info.broker_addr_table.values();

@@ -33,6 +33,7 @@ pub(crate) fn check_page(outcomes: &BTreeMap<&str, Outcome>) {
             expected += &row(line, &page, outcomes);
         }
     }
+
     if SETTINGS.update_docs {
         fs::write(repository_path(PAGE), expected).unwrap();
     } else {
@@ -53,6 +54,7 @@ fn row(line: &str, page: &str, outcomes: &BTreeMap<&str, Outcome>) -> String {
     let version = version(test, version_source)
         .unwrap_or_else(|| panic!("compatibility.txt: no version for {test}"));
     let key = format!("| {version} | `{test}` | ");
+
     let result = match outcomes.get(test) {
         Some(Outcome::Passed { checks }) => passed_scenarios(test, checks),
         Some(Outcome::Failed) => "fails".to_owned(),
@@ -63,6 +65,7 @@ fn row(line: &str, page: &str, outcomes: &BTreeMap<&str, Outcome>) -> String {
             previous.unwrap_or("not run").to_owned()
         }
     };
+
     let cells = format!("| {client} {key}{result} | {limits}");
     format!("{} |\n", cells.trim_end())
 }

@@ -60,6 +60,7 @@ fn long_tests() -> Vec<Test> {
         })
         .needs(["java-4.9.8", &format!("servers-{version}")])
     };
+
     let tests = [
         Test::new(migration::REPLICATION_TEST, migration::mixed_groups).needs([
             "java-4.9.8",
@@ -94,6 +95,7 @@ fn client_tests() -> Vec<Test> {
         ]
         .map(|test| test.needs([client]))
     };
+
     let remoting = ["java-5.3.3", "java-4.9.8", "go", "python", "node"];
     let grpc = [
         "grpc-java",
@@ -130,6 +132,7 @@ fn java_tests() -> Vec<Test> {
             test("benchmark", benchmark::run).schedule(Schedule::Saturating),
         ]);
     }
+
     let only_ours = [
         Test::new(mqadmin::ROCKETCTL_TEST, mqadmin::rocketctl),
         Test::new("users-5.3.3", access::users),

@@ -119,6 +119,7 @@ impl<'a> SharedStore<'a> {
             .set("fileReservedTime", RETENTION_HOURS)
             .set("deleteWhen", format!("{distant_hour:02}"));
         sandbox.write("conf/broker.conf", &broker.config_text());
+
         let java = exec_line(&programs::apache_server(sandbox, version, BROKER_CLASS));
         sandbox.write("bin/mqbroker", &format!("echo $$ >broker.pid\n{java}"));
         sandbox.write("bin/mqshutdown", MQSHUTDOWN);

@@ -29,6 +29,7 @@ fn comparison(cx: &TestContext, version: &str) -> Command {
             .set("haListenPort", harness::free_port())
             .set("enablePropertyFilter", false) // Apache's default
     }));
+
     // Some commands create files in their working directory.
     let home = cx.sandbox.path("home");
     fs::create_dir(&home).unwrap();

@@ -177,6 +177,7 @@ fn prepare(tests: &[Test]) -> BTreeSet<String> {
     if has_test(migration::REPLICATION_TEST) {
         LazyLock::force(&setup::UPSTREAM_SUITE);
     }
+
     // An earlier run may have had the same process id.
     if run_directory().exists() {
         fs::remove_dir_all(run_directory()).unwrap();
@@ -185,6 +186,7 @@ fn prepare(tests: &[Test]) -> BTreeSet<String> {
         .iter()
         .flat_map(|test| test.packages.clone())
         .collect();
+
     if let Implementation::Apache { version } = SETTINGS.servers {
         packages.insert(format!("servers-{version}"));
     }
@@ -200,6 +202,7 @@ fn run_concurrently<'a>(tests: &[&'a Test], arguments: &Arguments) -> BTreeMap<&
     let (sender, finished) = mpsc::channel();
     let mut running = BTreeMap::new();
     let mut outcomes = BTreeMap::new();
+
     thread::scope(|scope| {
         for test in tests {
             while running.len() >= limit
@@ -223,6 +226,7 @@ fn run_concurrently<'a>(tests: &[&'a Test], arguments: &Arguments) -> BTreeMap<&
                 .unwrap();
         }
     });
+
     outcomes.extend(finished.try_iter());
     if let Some(cluster) = shared.get() {
         cluster.sandbox.stop_servers();

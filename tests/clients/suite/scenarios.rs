@@ -38,6 +38,7 @@ pub(crate) fn client(cx: &TestContext, package: &str, timeouts: Timeouts) {
         }
         cx.run_client(command);
     };
+
     match package {
         "go" => run(cluster.go_client().args(["-only", only])),
         "python" => run(programs::python(package).args(["--namesrv", &cluster.name_server])),
@@ -79,6 +80,7 @@ pub(crate) fn namespaces(cx: &TestContext) {
     java.args(["--only", only]);
     let mut python = programs::python("grpc-python");
     python.args(cluster.endpoints());
+
     let clients = [("java", java), ("python", python)].map(|(name, mut command)| {
         cx.sandbox
             .spawn(name, command.env("CLIENT_NAMESPACE", "prod"))
@@ -86,6 +88,7 @@ pub(crate) fn namespaces(cx: &TestContext) {
     for client in clients {
         cx.assert_passes(client);
     }
+
     let topics = block_on(cluster.admin.topic_list()).unwrap().topic_list;
     let has = |prefix: &str| topics.iter().any(|topic| topic.starts_with(prefix));
     assert!(has("prod%T_") && has("%RETRY%prod%G_"), "{topics:?}");

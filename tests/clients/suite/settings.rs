@@ -54,6 +54,7 @@ impl Settings {
         let cache = path("ROCKETCLUSTER_CACHE")
             .or_else(|| Some(path("XDG_CACHE_HOME")?.join("rocketcluster")))
             .or_else(|| Some(path("HOME")?.join(".cache/rocketcluster")));
+
         Self {
             servers,
             name_server,

@@ -63,6 +63,7 @@ fn run(program: impl AsRef<OsStr>, args: impl IntoIterator<Item: AsRef<OsStr>>) 
             command.env_remove(name);
         }
     }
+
     let output = command
         .args(args)
         .current_dir(repository_path(""))

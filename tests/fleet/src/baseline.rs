@@ -32,6 +32,7 @@ pub(crate) async fn create(client: &Client, model: &str, copies: usize) -> Resul
     let sets = &objects::<StatefulSet>(client, model).await?;
     let begun = Instant::now();
     let names: Vec<String> = (0..copies).map(|n| format!("bare{n}")).collect();
+
     let all = stream::iter(&names).map(|name| async move {
         copy::<ServiceAccount>(client, accounts, model, name).await?;
         copy::<ConfigMap>(client, maps, model, name).await?;
@@ -49,6 +50,7 @@ pub(crate) async fn create(client: &Client, model: &str, copies: usize) -> Resul
         .collect();
     let pods: Api<Pod> = Api::namespaced(client.clone(), NAMESPACE);
     let mut events = pin!(watcher::watcher(pods, watcher::Config::default()));
+
     while !missing.is_empty() {
         let next = tokio::time::timeout(TIMEOUT, events.try_next()).await;
         let next = next.with_context(|| format!("{} pods are not ready", missing.len()))?;
@@ -58,6 +60,7 @@ pub(crate) async fn create(client: &Client, model: &str, copies: usize) -> Resul
             missing.remove(&pod.name_any());
         }
     }
+
     Ok(begun.elapsed().as_secs_f64())
 }
 
@@ -99,6 +102,7 @@ where
         }
         objects.push(object);
     }
+
     Ok(objects)
 }
 

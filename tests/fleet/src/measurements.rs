@@ -218,6 +218,7 @@ impl ClusterFleet {
                 None => bail!("the watch ended"),
             }
         }
+
         Ok(())
     }
 }

@@ -60,6 +60,7 @@ pub(crate) async fn run(client: Client, servers: Arc<FakeServers>, start: Durati
             .patch_status(&name, &PatchParams::default(), &Patch::Merge(status))
             .await?;
     }
+
     tokio::spawn(renew_leases(client.clone()));
     let this = Arc::new(FakeNodes {
         client,
@@ -126,6 +127,7 @@ impl FakeNodes {
         if spec.is_none_or(|spec| spec.node_name.is_none()) {
             return schedule(&pods, pod).await;
         }
+
         if pod.metadata.deletion_timestamp.is_some() {
             let address = self.pods.lock().remove(&uid);
             if let Some(ip) = address {
@@ -135,6 +137,7 @@ impl FakeNodes {
             }
             return Ok(());
         }
+
         let ip = {
             let mut known = self.pods.lock();
             if known.contains_key(&uid) {
@@ -145,6 +148,7 @@ impl FakeNodes {
             known.insert(uid, ip);
             ip
         };
+
         let server = self.server(pod, &namespace).await?;
         tokio::time::sleep(self.start).await;
         self.servers.start(ip, server);
@@ -167,6 +171,7 @@ impl FakeNodes {
         let data = maps.get(&map).await?.data.unwrap_or_default();
         let file = data.get(&format!("{name}.conf")).cloned();
         let file = file.with_context(|| format!("{map} has no file for {name}"))?;
+
         // Keys that a running broker reports although its file does not have them.
         let mut values: BTreeMap<String, String> = [
             ("fileReservedTime", "72"),
@@ -176,6 +181,7 @@ impl FakeNodes {
         ]
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
         .into();
+
         let pairs = file.lines().filter_map(|line| line.split_once('='));
         values.extend(pairs.map(|(key, value)| (key.to_owned(), value.to_owned())));
         let mut registered = None;
@@ -185,6 +191,7 @@ impl FakeNodes {
             let ip = service.spec.and_then(|spec| spec.cluster_ip);
             registered = ip.map(|ip| format!("{ip}:{}", crate::servers::BROKER_PORT));
         }
+
         let cluster = pod.labels().get(LABEL_CLUSTER).cloned().unwrap_or_default();
         Ok(FakeServer {
             cluster: (namespace.to_owned(), cluster),

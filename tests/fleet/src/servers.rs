@@ -81,17 +81,20 @@ impl FakeServers {
                 .get("brokerRole")
                 .is_some_and(|r| r == "SLAVE")
         };
+
         if is_slave(of) {
             let mut status = HARuntimeInfo::default();
             status.ha_client_runtime_info.max_offset = END;
             return status;
         }
+
         let servers = self.0.lock();
         let slaves = servers.iter().filter(|(_, server)| {
             server.cluster == of.cluster
                 && server.values.get("brokerName") == name
                 && is_slave(server)
         });
+
         HARuntimeInfo {
             master: true,
             master_commit_log_max_offset: END,
@@ -115,6 +118,7 @@ impl FakeServers {
             let lines = values.iter().map(|(key, value)| format!("{key}={value}\n"));
             lines.collect::<String>() + &format!("configHash={hash}\n")
         };
+
         Some(match request.code {
             request_code::GET_NAMESRV_CONFIG => done.with_body(told(&server.values)),
             request_code::GET_BROKER_CLUSTER_INFO => {

@@ -99,6 +99,7 @@ impl InFlightLoad {
             committed.map_err(|error| format!("a commit has failed: {error}"))?;
             self.state.lock().commits.pop_front();
         }
+
         // A consumer's heartbeat would do this. Apache's slaves copy topics only every 10 s.
         let retry_topic = TopicConfig::new(RETRY_TOPIC, 1, 6);
         let created = self.admin.create_topic(master, &retry_topic).await;
@@ -108,6 +109,7 @@ impl InFlightLoad {
         let state = self.state.lock();
         let messages = Vec::from_iter(state.acknowledged_bodies.difference(&stored));
         let retries = Vec::from_iter(state.retried_bodies.difference(&retried));
+
         if messages.is_empty() && retries.is_empty() {
             return Ok(());
         }
@@ -142,6 +144,7 @@ impl InFlightLoad {
             state.sends += 1;
             state.sends
         };
+
         // A master that refuses sends still takes offsets.
         let topic = &self.topic;
         let offset = (n % 3).cast_signed();
@@ -151,6 +154,7 @@ impl InFlightLoad {
         let _ = commit.await;
         let is_retried = n % 5 == 2;
         let is_half = n % 5 == 3;
+
         let kind = match n % 5 {
             1 => "DELAY\u{1}1\u{2}".to_owned(),
             3 => format!("TRAN_MSG\u{1}true\u{2}PGROUP\u{1}{PRODUCER_GROUP}\u{2}"),
@@ -160,6 +164,7 @@ impl InFlightLoad {
             }
             _ => String::new(),
         };
+
         let body = format!("load-{n}");
         let id = format!("{n:032}");
         let header = SendMessageRequestHeader {
@@ -181,6 +186,7 @@ impl InFlightLoad {
             .with_header(&header)
             .with_body(body.clone().into_bytes());
         let sent = self.admin.call(master, message).await.ok()?;
+
         self.state.lock().acknowledged_bodies.insert(body.clone());
         let message_id = sent.ext("msgId").unwrap();
         let phy_offset = u64::from_str_radix(&message_id[message_id.len() - 16..], 16);
@@ -201,6 +207,7 @@ impl InFlightLoad {
             self.admin.call(master, send_back).await.ok()?;
             self.state.lock().retried_bodies.insert(body);
         }
+
         Some(())
     }
 

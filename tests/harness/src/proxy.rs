@@ -197,6 +197,7 @@ async fn forward_connection(
     for stream in [&client, &server] {
         let _ = stream.set_nodelay(true);
     }
+
     // When this task ends, both sockets are closed with a reset.
     reset(&client);
     reset(&server);
@@ -253,6 +254,7 @@ async fn forward_direction(
     let mut gone: u64 = 0;
     let mut throttle = Throttle(Instant::now());
     let mut piece = vec![0; CHUNK_SIZE];
+
     loop {
         let faults = orders.borrow_and_update().of(direction);
         let left = faults.tear_after.map(|limit| limit.saturating_sub(gone));
@@ -263,6 +265,7 @@ async fn forward_direction(
             .front()
             .filter(|_| !faults.hold)
             .map(|(read_at, _)| *read_at + faults.delay);
+
         tokio::select! {
             changed = orders.changed() => if changed.is_err() { return },
             read = from.read(&mut piece), if open && waiting < MAX_IN_FLIGHT_BYTES => match read {
@@ -293,6 +296,7 @@ async fn forward_direction(
                 }
             }
         }
+
         if !open && on_the_way.is_empty() {
             return;
         }
@@ -370,12 +374,14 @@ mod tests {
             },
             ..FaultConfig::default()
         });
+
         // With room for one byte, each is read separately.
         let (mut client, mut from) = tokio::io::duplex(1);
         tokio::spawn(async move { client.write_all(&[7; 20]).await });
         let mut to = Vec::new();
         let forwarded = AtomicU64::new(0);
         let begun = Instant::now();
+
         forward_direction(
             &mut from,
             &mut to,
@@ -423,6 +429,7 @@ mod tests {
             proxy.forwarded_bytes(Direction::ToServer) == 10
         })
         .await;
+
         let mut back = [0; 4];
         let read = tokio::time::timeout(Duration::from_millis(50), stream.read_exact(&mut back));
         assert!(read.await.is_err());
@@ -443,6 +450,7 @@ mod tests {
         );
         stream.write_all(b"1234567890").await.unwrap();
         let mut back = Vec::new();
+
         // After a reset, the data before it may arrive or not, but nothing behind it.
         let _ = stream.read_to_end(&mut back).await;
         assert!(b"12345".starts_with(&back), "{back:?}");
@@ -468,6 +476,7 @@ mod tests {
                 ..NetworkFaults::default()
             },
         );
+
         round_trip(&mut stream, b"0123456789").await.unwrap();
         stream.write_all(b"1234567890").await.unwrap();
         eventually("the server has it", async || {

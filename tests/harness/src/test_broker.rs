@@ -153,6 +153,7 @@ impl<'a> TestBrokerBuilder<'a> {
             config.apply_file(&path, text.as_bytes()).unwrap();
             path
         });
+
         (self.change)(&mut config);
         let mut settings = BrokerSettings::new(config).unwrap();
         settings.config_path = config_path;

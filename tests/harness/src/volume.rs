@@ -60,6 +60,7 @@ impl Disk for SimulatedDisk {
             });
         let mut at = position;
         let write = self.writes.fetch_add(1, Ordering::Relaxed);
+
         while !before.is_empty() {
             let len = before
                 .len()
@@ -68,6 +69,7 @@ impl Disk for SimulatedDisk {
             known.replaced.push((at, before, write));
             (at, before) = (at + len as u64, rest);
         }
+
         RealDisk.write_at(file, buffers, position)
     }
 
@@ -176,6 +178,7 @@ impl Volume {
                 file.write_all_at(before, *at).unwrap();
             }
         }
+
         // A store that was cut off in its first start lacks some files.
         let _ = fs::remove_file(self.root.join("flushed"));
         fs::create_dir_all(&self.root).unwrap();
@@ -183,6 +186,7 @@ impl Volume {
         let path = self.root.join("offsets");
         let mut bytes = fs::read(&path).unwrap_or_default();
         let boot = store::boot_id();
+
         if let Some(at) = bytes.windows(boot.len()).position(|window| window == boot) {
             bytes[at] ^= 1;
             let (content, crc) = bytes.split_last_chunk_mut().unwrap();

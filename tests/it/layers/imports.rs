@@ -88,6 +88,7 @@ impl Scope {
                 _ => {}
             }
         }
+
         self.imports.extend(name.map(|name| Import {
             name,
             path,
@@ -132,6 +133,7 @@ impl<'a> Resolver<'a> {
                     }))?,
             };
         }
+
         Some(target)
     }
 
@@ -157,12 +159,14 @@ impl<'a> Resolver<'a> {
         };
         let mut targets = Vec::from_iter(scope.items.contains(name).then_some(own_item));
         targets.extend(child);
+
         for import in scope.imports.iter().filter(|import| import.name == name) {
             let target = self.resolve(module, &import.path);
             let target =
                 target.filter(|target| !import.is_reexport || module.contains(target.module));
             targets.push(target.unwrap_or(own_item));
         }
+
         if targets.is_empty() {
             for glob in scope.imports.iter().filter(|import| import.name == "*") {
                 if let Some(source) = self.resolve_glob(module, glob) {
@@ -170,6 +174,7 @@ impl<'a> Resolver<'a> {
                 }
             }
         }
+
         self.lookups.pop();
         targets
             .into_iter()
@@ -227,6 +232,7 @@ impl ImportGraph {
             lookups: Vec::new(),
         };
         let mut graph = Self::default();
+
         for (module, scope) in scopes.values() {
             let mut add_edge = |used: &Module, path: &[String]| {
                 if let Some([from, to]) = edge_of(module, used)
@@ -236,6 +242,7 @@ impl ImportGraph {
                     paths.insert(path.join("::"));
                 }
             };
+
             for import in &scope.imports {
                 if let Some(target) = resolver.resolve(module, &import.path)
                     && !(import.is_reexport && module.contains(target.module))
@@ -243,6 +250,7 @@ impl ImportGraph {
                     add_edge(target.module, &import.path);
                 }
             }
+
             for path in &scope.paths {
                 // A word that leads to a module is a variable of the same name, or a visibility.
                 if let Some(target) = resolver.resolve(module, path)
@@ -252,6 +260,7 @@ impl ImportGraph {
                 }
             }
         }
+
         graph
     }
 

@@ -94,6 +94,7 @@ impl CrateReader<'_> {
                 _ => own.push(token.clone()),
             }
         }
+
         own
     }
 }

@@ -32,10 +32,12 @@ fn scan(tokens: &[TokenTree], mut item: String) -> Vec<String> {
             }
             _ => None,
         };
+
         if error.is_some_and(is_string) {
             found.push(item.clone());
         }
     }
+
     found
 }
 

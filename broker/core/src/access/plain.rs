@@ -721,6 +721,7 @@ mod tests {
                 actions,
             })
         });
+
         let wanted = RequiredAclPermissions {
             resources: wanted.collect(),
             needs_admin: wanted_admin(user),

@@ -660,6 +660,7 @@ mod tests {
             ..UserInfo::default()
         };
         let mut user = AclUser::create(&info)?;
+
         for text in permissions {
             let (kind, text) = match text.strip_prefix("Default ") {
                 Some(text) => ("default", text),
@@ -678,6 +679,7 @@ mod tests {
                 policy_type: Some(kind.to_owned()),
             }])?;
         }
+
         Ok(CompiledAclUser::new(user, None))
     }
 
@@ -834,6 +836,7 @@ mod tests {
             ..PlainAccessConfig::default()
         };
         let account = CompiledAclUser::new(AclUser::migrated(&config).unwrap(), None);
+
         for (kind, name, actions, expected) in [
             (AclResourceType::Topic, "a", AclActionSet::SUB, false),
             (AclResourceType::Topic, "b", AclActionSet::PUB, true),
@@ -844,6 +847,7 @@ mod tests {
         ] {
             assert_eq!(may(&account, kind, name, actions), expected, "{name}");
         }
+
         let admin = PlainAccessConfig {
             admin: Some(true),
             ..config

@@ -664,6 +664,7 @@ pub(super) mod tests {
                 .register(&data(&[("U", "*", 2)]), client(2, "c2", 10))
                 .needs_rebalance
         );
+
         let group = consumers.group("G").unwrap();
         assert_eq!(group.client_ids(), ["c1".into(), "c2".into()]);
         assert!(group.subscription("T").is_none());
@@ -730,6 +731,7 @@ pub(super) mod tests {
         };
         consumers.register(&data(&[("T", "a", 500)]), client(1, "c1", 0));
         consumers.register(&data(&[("T", "a", 501)]), client(2, "c2", 0));
+
         // The client's clock was set back, and then the client changed its subscription.
         consumers.register(&data(&[("T", "b", 100)]), client(1, "c1", 0));
         assert_eq!(expression(), "b");
@@ -737,14 +739,17 @@ pub(super) mod tests {
         assert!(
             group.has_reported_version(2, "T", 501) && !group.has_reported_version(1, "T", 501)
         );
+
         // The other client only repeats its subscription.
         consumers.register(&data(&[("T", "a", 501)]), client(2, "c2", 0));
         assert_eq!(expression(), "b");
+
         // The same client on a newer connection, and then once more on the old one.
         consumers.register(&data(&[("T", "c", 50)]), client(7, "c1", 0));
         assert_eq!(expression(), "c");
         consumers.register(&data(&[("T", "b", 100)]), client(1, "c1", 0));
         assert_eq!(expression(), "c");
+
         // The client with this subscription has left.
         consumers.connection_closed(7);
         consumers.connection_closed(1);

@@ -325,6 +325,7 @@ mod tests {
             locks.try_lock_batch("H", &[queue(0)], "c2", ms(1000)),
             BTreeSet::from([queue(0)])
         );
+
         locks.unlock_batch("G", &[queue(0), queue(2)], "c1");
         assert_eq!(
             locks.try_lock_batch("G", &[queue(0), queue(1)], "c2", ms(2000)),

@@ -258,6 +258,7 @@ mod tests {
         };
         let tags = cache.tags(&["t"; PARTS].join("||")).unwrap();
         assert!(bytes_of_part(tags) > size_of::<(i64, Box<str>)>());
+
         let long = "x".repeat(40);
         for (part, least) in [
             ("a = 1".to_owned(), 3 * size_of::<[usize; 4]>()),

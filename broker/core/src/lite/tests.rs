@@ -75,6 +75,7 @@ fn an_evicted_client_is_told_until_its_set_agrees() {
     }];
     let taken = change(&table, "2", PartialAdd, "a", EXCLUSIVE).unwrap();
     assert_eq!(taken.evictions, notice);
+
     let missed = change(&table, "1", CompleteAdd, "ab", EXCLUSIVE).unwrap();
     assert_eq!(missed.evictions, notice);
     assert_eq!(take_all(&table, "1"), "b");
@@ -83,6 +84,7 @@ fn an_evicted_client_is_told_until_its_set_agrees() {
         (agreed.evictions.len(), table.table.lock().eviction_count),
         (0, 0)
     );
+
     change(&table, "1", PartialAdd, "a", EXCLUSIVE).unwrap();
     assert_eq!(table.subscribers("P", "a"), [("G".into(), "1".into())]);
 }
@@ -124,6 +126,7 @@ fn a_list_that_cannot_fit_is_refused_before_its_names_are_looked_at() {
         let refused = table.change(key("1"), CompleteAdd, &names, rules, is_owner, 7);
         assert_eq!(refused, Err(expected));
     }
+
     let lowered = LiteSubscriptionRules {
         is_exclusive: true,
         client_quota: 1,
@@ -184,6 +187,7 @@ fn a_copy_follows_any_changes_and_nothing_is_left_at_the_end() {
             assert_eq!(slave.snapshot_rows(), master.snapshot_rows(), "seed {seed}");
             assert!(master.len() <= RULES.broker_quota, "seed {seed}");
         }
+
         master.remove_clients(|_, _| true);
         slave.apply_logged(&master.take_unlogged(), false);
         for table in [master.table.lock(), slave.table.lock()] {

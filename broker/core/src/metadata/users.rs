@@ -504,6 +504,7 @@ mod tests {
             create(&users, name);
             assert!(config_writer.flush());
         }
+
         let names = |users: &AclUserManager| -> Vec<String> {
             users.all().into_iter().map(|user| user.username).collect()
         };
@@ -511,6 +512,7 @@ mod tests {
             names(&open(directory.path(), &config_writer)),
             ["a", "b", "root"]
         );
+
         let path = directory.path().join("users.json");
         let text = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, &text[..text.len() / 2]).unwrap();
@@ -518,6 +520,7 @@ mod tests {
             names(&open(directory.path(), &config_writer)),
             ["a", "root"]
         );
+
         #[cfg(unix)]
         {
             use std::os::unix::fs::PermissionsExt as _;

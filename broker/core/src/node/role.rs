@@ -188,6 +188,7 @@ mod tests {
         };
         let holder = ReplicaRoleWatch::new(slave.clone());
         let mut receiver = holder.subscribe();
+
         holder.update(|now| *now = slave);
         assert!(!receiver.has_changed().unwrap());
         holder.update(|now| now.master.ha_address = Some("10.0.0.1:10912".into()));
@@ -197,6 +198,7 @@ mod tests {
             Some("10.0.0.1:10912")
         );
         assert_eq!(holder.role(), ReplicaRole::Slave);
+
         holder.update(|now| now.role = ReplicaRole::Undecided);
         assert_eq!(holder.role(), ReplicaRole::Undecided);
     }

@@ -789,6 +789,7 @@ mod tests {
                 config.mapped_file_size_consume_queue, 6_000_000,
                 "{path:?}: releases that may take the store back do not read the historic spelling"
             );
+
             let (historic, others): (Vec<_>, Vec<_>) = warnings
                 .into_iter()
                 .partition(|w| w.key.starts_with("mapedFileSize"));
@@ -798,6 +799,7 @@ mod tests {
                 ["mappedFileSizeCommitLog", "mappedFileSizeConsumeQueue"],
                 "{path:?}"
             );
+
             let warnings = others;
             assert_eq!(config.max_message_size, 65_536, "{path:?}");
             assert_eq!(config.file_reserved_time, 120, "{path:?}");
@@ -810,6 +812,7 @@ mod tests {
                 assert_eq!(warning.key, "flushDiskTyp", "{path:?}");
                 assert_eq!(warning.similar_key, Some("flushDiskType"), "{path:?}");
             }
+
             let name = path.file_name().unwrap().to_string_lossy().into_owned();
             if name == "2m-2s-async-a.properties" {
                 assert_eq!(
@@ -819,12 +822,14 @@ mod tests {
                 );
                 assert!(warnings.is_empty());
             }
+
             let settings = BrokerSettings::new(config).unwrap();
             assert_eq!(settings.delete_when_hours, [4]);
             let elected = name
                 .strip_prefix("dledger-")
                 .and_then(|rest| rest.strip_suffix(".properties"));
             assert_eq!(settings.dledger.is_some(), elected.is_some(), "{path:?}");
+
             if let (Some(member), Some(group)) = (elected, settings.dledger) {
                 assert_eq!(
                     settings.store_root,
@@ -844,8 +849,10 @@ mod tests {
                 );
                 assert_eq!((group.port, group.preferred_leader), (40_911, None));
             }
+
             seen += 1;
         }
+
         assert_eq!(seen, 14);
     }
 
@@ -911,6 +918,7 @@ mod tests {
                 )]
             );
         }
+
         let (config, warnings) = read("mappedFileSizeCommitLog = 1048576 \t\r\n");
         assert_eq!(config.mapped_file_size_commit_log, 1_048_576);
         assert!(warnings.is_empty());
@@ -945,6 +953,7 @@ mod tests {
             let says = format!("; {line} is used, as in Apache RocketMQ");
             assert!(warnings[0].ends_with(&says), "{warnings:?}");
         }
+
         for text in [
             "flushDiskType=SYNC_FLUSH # safe\n",
             "listenPort=10921 # clients\n",
@@ -998,6 +1007,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for text in [
             "brokerIP1=10.0.0.300\n",
             "brokerIP2=${POD_IP}\n",
@@ -1157,6 +1167,7 @@ mod tests {
             let Some((low, high)) = key.range else {
                 continue;
             };
+
             for value in [low.checked_sub(1), high.checked_add(1)]
                 .into_iter()
                 .flatten()

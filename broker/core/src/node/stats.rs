@@ -623,11 +623,13 @@ mod tests {
         );
         assert!(stats.data(TOPIC_PUT_NUMS, "U").is_none());
         assert!(stats.data("NONSENSE", "T").is_none());
+
         for second in 61..=600 {
             stats.tick(ms(BASE + second * 1000), 1);
         }
         let data = stats.data(TOPIC_PUT_NUMS, "T").unwrap();
         assert_eq!((data.stats_minute.sum, data.stats_hour.sum), (0, 600));
+
         for minute in 11..=24 * 60 {
             stats.put(&topic, 1, 1);
             stats.tick(ms(BASE + minute * 60_000), 1);

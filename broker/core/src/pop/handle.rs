@@ -119,6 +119,7 @@ mod tests {
         assert_eq!(handle.batch_prefix() + "2", text);
         assert_eq!(handle.queue.topic_kind, PopSourceTopicKind::Retry);
         assert_eq!((handle.batch.start_offset, handle.queue_offset), (0, 2));
+
         // A proxy adds the position in the log.
         assert_eq!(format!("{text} 4711").parse(), Ok(handle));
         for wrong in [

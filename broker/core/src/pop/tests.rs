@@ -49,6 +49,7 @@ fn the_floor_is_the_first_message_that_is_not_acknowledged() {
     assert!(!release(&mut queue, first, 10), "twice");
     assert_eq!(queue.committable_offset(), 12);
     assert!(release(&mut queue, second, 16));
+
     // The lease of this message gets longer, and its old id is void.
     let (longer, changes) = queue.extend(first, 12, (500, 5_000)).unwrap();
     changes.iter().for_each(|change| queue.apply(change));
@@ -116,8 +117,10 @@ fn an_ordered_queue_is_taken_until_its_messages_are_acknowledged_or_free() {
     };
     let change = queue.lease(&[0, 1, 2], 3, (0, INVISIBLE), order("a", &[]));
     queue.apply(&change.unwrap());
+
     assert_eq!(queue.next_ordered("b", 1), OrderedPopDecision::Taken);
     assert_eq!(queue.next_ordered("", 1), OrderedPopDecision::Taken);
+
     // The consumer did not get the response.
     let again = vec![(0, 0), (1, 0), (2, 0)];
     assert_eq!(queue.next_ordered("a", 1), OrderedPopDecision::Again(again));
@@ -133,6 +136,7 @@ fn an_ordered_queue_is_taken_until_its_messages_are_acknowledged_or_free() {
     };
     assert!(!release(&mut queue, old, 0), "only the new answer counts");
     assert!(release(&mut queue, new, 1));
+
     // The first message gets more time, so the queue stays taken.
     let (_, changes) = queue.extend(new, 0, (2, 3 * INVISIBLE)).unwrap();
     changes.iter().for_each(|change| queue.apply(change));
@@ -146,6 +150,7 @@ fn an_ordered_queue_is_taken_until_its_messages_are_acknowledged_or_free() {
         queue.next_ordered("b", 3 * INVISIBLE),
         OrderedPopDecision::Again(vec![(0, 1), (2, 1)])
     );
+
     // The group is no longer ordered.
     queue.forget_order();
     assert_eq!(queue.expired(3 * INVISIBLE, 9).batches.len(), 2);
@@ -162,6 +167,7 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
         attempt_id: "attempt".into(),
         reconsume_times: Box::new([0, 3]),
     };
+
     let changes = [
         ("G", "T", TOPIC, PopLeaseChange::Restarted { next: 7 }),
         (
@@ -207,6 +213,7 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
             PopLeaseChange::Released { id, messages: 5 },
         ),
     ];
+
     let mut writer = PopLeaseRecordEncoder::default();
     for (group, topic, queue, change) in &changes {
         writer.push(group, topic, *queue, change);
@@ -216,6 +223,7 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
     let mut found = Vec::new();
     assert_eq!(read(&body, |entry| found.push(entry)), Ok(()));
     assert_eq!(found.pop(), Some(PopLeaseRecordEntry::GroupCleared("G")));
+
     let expected = changes.map(
         |(group, topic, queue, change)| PopLeaseRecordEntry::Change {
             group,
@@ -226,11 +234,13 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
     );
     assert_eq!(found, expected);
     assert!(writer.is_empty());
+
     for cut in 1..body.len() {
         // Some cuts lie between two changes.
         let _ = read(&body[..cut], drop);
     }
     assert_eq!(read(b"", drop), Err(MalformedPopLeaseRecord));
+
     for at in 0..body.len() {
         let mut damaged = body.clone();
         damaged[at] ^= 0x95;
@@ -420,6 +430,7 @@ impl LeaseSimulation {
         let from = self.queues[&id].next_pop_offset();
         let mut offsets = Vec::new();
         let mut next = from;
+
         for (offset, message) in (0..).zip(&content).skip(from as usize) {
             if offsets.len() == most {
                 break;
@@ -433,6 +444,7 @@ impl LeaseSimulation {
                 self.done.insert(*message);
             }
         }
+
         let until = self.now + INVISIBLE;
         let change = self.queues[&id].lease(&offsets, next, (self.now, until), None);
         let Some(change) = change else {
@@ -443,6 +455,7 @@ impl LeaseSimulation {
         let PopLeaseChange::Leased { id: batch, .. } = change else {
             panic!("{change:?}");
         };
+
         for offset in offsets {
             let place = (id, offset);
             let before = self.simple.insert(place, ModelLeaseState::Leased(until));
@@ -545,6 +558,7 @@ impl LeaseSimulation {
             self.log.truncate(keep);
             self.safe = keep;
         }
+
         // It first waits until everything that it has is on disk.
         self.safe = self.log.len();
         let before = std::mem::take(&mut self.queues);
@@ -554,12 +568,14 @@ impl LeaseSimulation {
                 reading.record(body, |_, _, _| true).unwrap();
             }
         }
+
         for (_, _, id, queue) in reading.queues() {
             self.queues.insert(id, queue.clone());
         }
         for id in [TOPIC, RETRY] {
             let content = self.content(id);
             let end = content.len() as i64;
+
             // Offsets beyond the end of their queue are corrected before.
             let committed = self.saved[&id].min(end);
             let queue = self
@@ -572,6 +588,7 @@ impl LeaseSimulation {
                 assert_eq!(queue.messages(), before[&id].messages(), "{id:?}");
                 assert_eq!(queue.next_expiry(), before[&id].next_expiry(), "{id:?}");
             }
+
             // What was not wanted may be looked at again.
             self.simple
                 .retain(|place, _| place.0 != id || place.1 < queue.next_pop_offset());
@@ -585,6 +602,7 @@ impl LeaseSimulation {
             for offset in 0..queue.next_pop_offset() {
                 self.simple.insert((id, offset), ModelLeaseState::Done);
             }
+
             for change in queue.summary() {
                 let PopLeaseChange::Leased {
                     id: batch,
@@ -606,6 +624,7 @@ impl LeaseSimulation {
                 }
             }
         }
+
         self.save();
     }
 
@@ -635,6 +654,7 @@ impl LeaseSimulation {
                 _ => self.restart(true),
             }
         }
+
         // Everything that is still there is consumed.
         while self
             .simple
@@ -648,6 +668,7 @@ impl LeaseSimulation {
                 self.acknowledge();
             }
         }
+
         let missing: Vec<u32> = self.content(TOPIC);
         let missing: Vec<_> = missing.iter().filter(|m| !self.done.contains(m)).collect();
         assert!(missing.is_empty(), "never consumed: {missing:?}");

@@ -463,6 +463,7 @@ mod tests {
                     .unwrap(),
             ),
         ];
+
         let body = concat!(
             "\u{3}",
             r#"{"offsets":{"group":"G","topic":"T","queues":[[0,5],[1,null]],"resets":[0]}}"#,
@@ -476,6 +477,7 @@ mod tests {
         );
         assert_eq!(encode(&rows, 1024), [body.as_bytes()]);
         assert_eq!(decode(body.as_bytes()).unwrap(), rows);
+
         let parts = encode(&rows, 1);
         assert_eq!(decode(&parts[1]).unwrap(), rows[1..2]);
     }

@@ -147,6 +147,7 @@ mod tests {
             (11, alone, Some(&[1, 2]), "begin"),
         ]);
         let mut watch = MasterAbsenceTracker::default();
+
         let view = |second, broker_id| ActingMasterDecisionInputs {
             now: Duration::from_secs(second),
             broker_id,
@@ -155,6 +156,7 @@ mod tests {
             master_returned_at: None,
             master_absence_timeout: Duration::ZERO,
         };
+
         let ids = |ids: &[i64]| Some(ids.iter().map(|id| (*id, String::new())).collect());
         assert_eq!(
             watch.step(&view(0, 2), || ids(&[1, 2])),

@@ -458,6 +458,7 @@ mod tests {
             incarnation: 9,
             memberships_by_start_index: vec![(0, Membership::of_voters([(1, "a:1".to_owned())]))],
         };
+
         let committed = Arc::new(AtomicU64::new(4096));
         let log = tempfile::tempdir().unwrap();
         let store = log_up_to(8192, log.path());
@@ -499,6 +500,7 @@ mod tests {
             lost(&asynchronous, LastShutdown::PowerLost),
             "its disk failed"
         );
+
         asynchronous.os_boot_id[0] ^= 1;
         assert!(
             lost(&asynchronous, LastShutdown::Killed),
@@ -508,6 +510,7 @@ mod tests {
             !lost(&asynchronous, LastShutdown::Clean),
             "before the machine went down"
         );
+
         let mut synchronous = saved(dir.path(), true);
         synchronous.os_boot_id[0] ^= 1;
         assert!(

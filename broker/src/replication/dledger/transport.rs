@@ -818,6 +818,7 @@ mod tests {
             RaftPeerTransport::start(&runtime, identity(id), listener, receiver, tls).unwrap();
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
+
         TestPeer {
             stop,
             thread: Some(std::thread::spawn(move || runtime.block_on(stopped))),
@@ -919,6 +920,7 @@ mod tests {
         for member in all {
             member.transport.set_peers(&ports);
         }
+
         // Sends far more than the limits allow, until nothing more is accepted.
         let events = || {
             let events = one.handler.kept.lock().len();
@@ -930,6 +932,7 @@ mod tests {
                     .1,
             )
         };
+
         let until = Instant::now() + LIMIT;
         let piece = 1 << 20;
         while events().0 < ENTRY_RECEIVE_BYTES / piece - 1 || events().1 < ENTRY_OUTBOX_BYTES / 2 {
@@ -938,9 +941,11 @@ mod tests {
                 std::thread::yield_now();
             }
         }
+
         // Messages of the third member still arrive, and so do small messages of the second.
         reaches(&three, &word(3, 1), &one);
         reaches(&two, &word(2, 1), &one);
+
         // Messages of the first member, entries too, still reach the others.
         reaches(&one, &entries(1, 3, 100), &three);
         reaches(&one, &word(1, 2), &two);
@@ -952,6 +957,7 @@ mod tests {
             .map(|d| d.entry_bytes.len())
             .sum();
         assert!(kept <= ENTRY_RECEIVE_BYTES, "{kept}");
+
         // Messages arrive again once there is room.
         while one.events.try_recv().is_ok() {}
         one.handler.kept.lock().clear();
@@ -981,11 +987,13 @@ mod tests {
         let mut newer = open(&one);
         greet(&mut older, 2, RaftChannelKind::Words);
         assert_eq!(one.next(), RecordedEvent::Greeted(2));
+
         say(&mut older, &word(2, 1));
         assert_eq!(
             one.next(),
             RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat)
         );
+
         greet(&mut newer, 2, RaftChannelKind::Words);
         assert_eq!(one.next(), RecordedEvent::Greeted(2));
         ends(&mut older);
@@ -994,6 +1002,7 @@ mod tests {
             one.next(),
             RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat)
         );
+
         // The other purpose has another connection.
         let mut beside = open(&one);
         greet(&mut beside, 2, RaftChannelKind::Entries);
@@ -1003,6 +1012,7 @@ mod tests {
             one.next(),
             RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat)
         );
+
         drop(newer);
         assert_eq!(one.next(), RecordedEvent::Lost(2));
     }
@@ -1052,6 +1062,7 @@ mod tests {
         for mut stream in first {
             ends(&mut stream);
         }
+
         // Every byte arrives in time, but the greeting as a whole does not.
         let mut slow = silent.pop().unwrap();
         let bytes = handshake::encode(&identity(2), RaftChannelKind::Words);
@@ -1064,6 +1075,7 @@ mod tests {
         let itself = handshake::encode(&identity(1), RaftChannelKind::Words);
         let mut other_version = bytes.clone();
         other_version[4] += 1;
+
         let good = handshake::encode(&identity(2), RaftChannelKind::Entries);
         let long = [&good[..], &u32::MAX.to_be_bytes(), &[0; 4]].concat();
         let many = [&good[..], &100_u32.to_be_bytes(), &[0xff; 4]].concat();
@@ -1082,6 +1094,7 @@ mod tests {
             stream.write_all(&bad).unwrap();
             ends(&mut stream);
         }
+
         ends(&mut slow);
         for mut stream in silent {
             ends(&mut stream);
@@ -1103,6 +1116,7 @@ mod tests {
         greet(&mut known, 2, RaftChannelKind::Words);
         one.hears(&RecordedEvent::Greeted(2));
         let mut strangers = Vec::new();
+
         for id in 10..10 + 2 * MAX_UNKNOWN_PEERS as u64 {
             let mut stream = open(&one);
             greet(&mut stream, id, RaftChannelKind::Words);
@@ -1110,6 +1124,7 @@ mod tests {
             one.hears(&RecordedEvent::Message(id, RaftPeerMessageType::Heartbeat));
             strangers.push(stream);
         }
+
         for stream in &mut strangers[..MAX_UNKNOWN_PEERS] {
             ends(stream);
         }

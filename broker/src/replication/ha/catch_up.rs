@@ -512,6 +512,7 @@ mod tests {
                 ..MasterCatchUpSlavePollResults::default()
             }
         };
+
         for (round, lost, empty, sync, settled) in [
             (round(true, 0, 0), false, false, true, true),
             (round(true, 0, 0), true, false, true, false),

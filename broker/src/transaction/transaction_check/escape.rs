@@ -155,6 +155,7 @@ mod tests {
         properties.extend_from_slice(moved);
         let host = "10.0.0.1:10911".parse().unwrap();
         let mut bytes = Vec::new();
+
         MessageRecord {
             queue_id: 0,
             flag: 7,
@@ -173,12 +174,14 @@ mod tests {
         }
         .encode(&mut bytes)
         .unwrap();
+
         let half = HalfMessage::parse(&bytes).unwrap();
         let sent = outgoing(&half);
         assert_eq!(
             (sent.topic, sent.queue_id, sent.is_half_message),
             ("T", 3, true)
         );
+
         let property = |name| find_property(&sent.properties, name);
         for gone in ["REAL_TOPIC", "REAL_QID", "TRAN_PREPARED_QUEUE_OFFSET"] {
             assert_eq!(property(gone), None, "{gone}");

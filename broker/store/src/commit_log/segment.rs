@@ -604,6 +604,7 @@ mod tests {
         ] {
             assert_eq!(common_size(files), Some(size), "{files:?}");
         }
+
         assert_eq!(common_size(&[]), None);
     }
 
@@ -617,6 +618,7 @@ mod tests {
         for gone in [1, 2, 4] {
             fs::remove_file(log.join(file_name(gone * 4096))).unwrap();
         }
+
         for foreign in [
             "00000000000000000001",
             "+0000000000000004096",
@@ -625,20 +627,24 @@ mod tests {
         ] {
             fs::write(log.join(foreign), "x").unwrap();
         }
+
         fs::create_dir(log.join("lost+found")).unwrap();
         fs::create_dir(log.join(file_name(4096))).unwrap();
         let segments = open(dir.path()).unwrap();
         let missing: Vec<u64> = segments.missing().iter().map(|s| s.base_offset).collect();
         assert_eq!(missing, [4096, 8192, 16384]);
         assert_eq!((segments.min_offset(), segments.last_end()), (0, 6 * 4096));
+
         let mut bytes = [1; 16];
         assert_eq!(segments.read(4096, &mut bytes).unwrap(), 16);
         assert_eq!(bytes[..8], blank(4096));
+
         // Retention and truncation must work although the file does not exist.
         fs::remove_dir(log.join(file_name(4096))).unwrap();
         for _ in 0..3 {
             assert!(segments.remove_first().unwrap());
         }
+
         segments.truncate(4 * 4096).unwrap();
         assert_eq!((segments.min_offset(), segments.last_end()), (12288, 16384));
     }

@@ -123,6 +123,7 @@ mod tests {
             index_file_names: index_files,
         };
         write(&path, &expected).unwrap();
+
         assert_eq!(read(&path).unwrap(), expected);
         let mut bytes = fs::read(&path).unwrap();
         bytes[12] ^= 1;

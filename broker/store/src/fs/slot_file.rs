@@ -227,6 +227,7 @@ mod tests {
                 file = DoubleBufferedFile::new(path.clone());
             }
         }
+
         file.save(&[7; SLOT]).unwrap();
         assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), [7; SLOT]);
         assert_eq!(length(), 4 * SLOT as u64);
@@ -247,6 +248,7 @@ mod tests {
         let changed = (0..SLOT).filter(|at| before[*at] != after[*at]);
         let mut old = 0;
         let mut new = 0;
+
         for cut in changed.chain([SLOT]) {
             // The first part of the new content, followed by the rest of the old one.
             let torn = [&after[..cut], &before[cut..]].concat();
@@ -259,6 +261,7 @@ mod tests {
             DoubleBufferedFile::new(path.clone()).save(b"next").unwrap();
             assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), b"next");
         }
+
         assert!(old > 5 && new == 1);
     }
 
@@ -281,8 +284,10 @@ mod tests {
         let kept = read();
         let mut file = DoubleBufferedFile::new(path.clone());
         file.save(b"third").unwrap();
+
         assert_eq!(read(), kept);
         assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), b"third");
+
         // Later saves change the file in place.
         let now = File::open(&path).unwrap();
         file.save(b"fourth").unwrap();

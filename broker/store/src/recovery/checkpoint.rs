@@ -289,6 +289,7 @@ mod tests {
             logics_msg_timestamp: 8_000,
             ..Default::default()
         };
+
         let offsets = CrashRecoveryCheckpoint {
             checkpoint,
             os_boot_id: boot_id(),
@@ -302,17 +303,20 @@ mod tests {
             synced_file_fingerprint: 9,
         };
         files.write(&offsets).unwrap();
+
         let (files, read, own) = StoreCheckpointFiles::open(dir.path()).unwrap();
         assert_eq!((read.safe_timestamp(), own), (5_000, Some(offsets)));
         assert_eq!(
             fs::metadata(dir.path().join("checkpoint")).unwrap().len(),
             CHECKPOINT_LEN
         );
+
         files
             .crash_recovery_checkpoint
             .write_all_at(&[0xff], 60)
             .unwrap();
         assert_eq!(StoreCheckpointFiles::open(dir.path()).unwrap().2, None);
+
         files
             .write(&CrashRecoveryCheckpoint {
                 checkpoint,

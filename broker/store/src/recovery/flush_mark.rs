@@ -205,6 +205,7 @@ mod tests {
         };
         let (mark, read) = CommitLogFlushStateFile::open(dir.path()).unwrap();
         assert_eq!(read, Some(noted));
+
         mark.begin(7).unwrap();
         mark.record_truncation(8).unwrap();
         assert!(
@@ -214,6 +215,7 @@ mod tests {
                 .unwrap()
                 .io_failed
         );
+
         mark.record_sync(7);
         mark.record_truncation(6).unwrap();
         let (_, read) = CommitLogFlushStateFile::open(dir.path()).unwrap();
@@ -221,12 +223,14 @@ mod tests {
             read.map(|n| (n.flushed_offset, n.io_failed)),
             Some((6, false))
         );
+
         let bytes = noted.encode([7; 16]);
         assert_eq!(
             SavedCommitLogFlushState::decode(&bytes, [7; 16]),
             Some(noted)
         );
         assert_eq!(SavedCommitLogFlushState::decode(&bytes, [8; 16]), None);
+
         for at in 0..LEN {
             let mut bad = bytes;
             bad[at] ^= 1;

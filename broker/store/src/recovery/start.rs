@@ -200,6 +200,7 @@ mod tests {
                 ..known
             }
         };
+
         let after_power_cut = StoreRecoveryInputs {
             is_checkpointed_data_intact: false,
             ..known()
@@ -215,6 +216,7 @@ mod tests {
         ] {
             assert_eq!(known.for_index(last, false), start, "{case}");
         }
+
         assert_eq!(known().for_index(Some(850), true), 850);
     }
 

@@ -409,6 +409,7 @@ mod tests {
         config.consume_queue_file_size = 20 * 100;
         config.spawns_background_threads = false;
         let store = MessageStore::open(config, Arc::new(SystemClock)).unwrap();
+
         std::thread::scope(|scope| {
             let resets = scope.spawn(|| {
                 for start in (1..200).map(|n| n * 4 * SIZE) {
@@ -432,6 +433,7 @@ mod tests {
         config.consume_queue_file_size = 20 * 100;
         let store = MessageStore::open(config, Arc::new(SystemClock)).unwrap();
         let queue = store.queue("t", 3).unwrap();
+
         let put = || {
             let message = PutMessage {
                 queue: &queue,
@@ -452,6 +454,7 @@ mod tests {
             store.drive_blocking();
         };
         put();
+
         let ends = store.queues.ends();
         put();
         store.queues.write_dirty(u64::MAX).unwrap();
@@ -460,6 +463,7 @@ mod tests {
             store.queues.durable_ranges(&ends)[&("t".to_owned(), 3)].max_offset,
             1
         );
+
         let ends = store.queues.ends();
         assert_eq!(
             store.queues.durable_ranges(&ends)[&("t".to_owned(), 3)].max_offset,

@@ -497,6 +497,7 @@ mod tests {
                     }
                 }
             }
+
             match newest.next_part_offset() {
                 Some(next) => from = next,
                 None => return,
@@ -513,11 +514,13 @@ mod tests {
                 put(&store, &queue, &format!("k{n}"), &format!("{n} {round}"));
             }
         }
+
         put(&store, &queue, "k7", "");
         put(&store, &queue, "", "without a key");
         let border = store.appended_offset();
         put(&store, &queue, "k8", "after the border");
         let before = values(&store, &queue, 0);
+
         // Fewer keys than there are fit into memory at once.
         copy(&store, &queue, border, 16);
         let mut after = values(&store, &queue, border);
@@ -525,6 +528,7 @@ mod tests {
         after.insert("k7".to_owned(), String::new());
         after.insert(String::new(), "without a key".to_owned());
         assert_eq!(after, before);
+
         // Nothing more is copied.
         let end = store.appended_offset();
         copy(&store, &queue, border, 1 << 10);
@@ -548,6 +552,7 @@ mod tests {
                 copy(&store, &queue, store.confirm_offset(), 50);
             }
         });
+
         let mut newest = BTreeMap::new();
         for (at, key, value) in read(&store, &queue, 0) {
             let before = newest.insert(key.clone(), value.clone());

@@ -429,6 +429,7 @@ mod tests {
         ] {
             assert_eq!(left.last_shutdown(), stop, "{case}");
         }
+
         assert_eq!(
             own(Some((false, 70))).index_shutdown_kind(),
             LastShutdownForIndexRecovery::PowerLost(70)

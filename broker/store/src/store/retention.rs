@@ -300,6 +300,7 @@ mod tests {
         config.max_message_size = 4 * 1024;
         config.raft_log = Some(RaftLogOpenState::default());
         let store = MessageStore::open(config, Arc::new(SystemClock)).unwrap();
+
         while store.written_offset() < 2 * store.segment_size() {
             store.append_entry(1, 1, &[7; 1_000]).unwrap();
             store.drive_blocking();
@@ -308,6 +309,7 @@ mod tests {
         // The next step of retention would delete the file.
         assert!(store.compact_frames().unwrap());
         assert_eq!(store.min_phy_offset(), 0);
+
         let (before, start) = store.log_start();
         let first = store.frame(before.index + 1).unwrap().unwrap();
         assert_eq!(start, first.phy_offset);

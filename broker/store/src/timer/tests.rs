@@ -62,6 +62,7 @@ proptest! {
         let mut model = BTreeSet::new();
         let mut log = 0;
         let mut added: Vec<TimerIndexEntry> = Vec::new();
+
         for step in steps {
             match step {
                 TimerOp::Add(minutes, count) => {
@@ -104,6 +105,7 @@ proptest! {
                     }
                 }
             }
+
             prop_assert_eq!(index.waiting().values().sum::<i64>(), model.len() as i64);
             let first = model.first().map(|(due, _)| *due);
             prop_assert!(first.is_none_or(|due| index.next().is_some_and(|next| next <= due)));
@@ -128,6 +130,7 @@ proptest! {
         let checkpoint = upstream.write(&index, &progress, &hand_over(now)).unwrap();
         prop_assert_eq!(upstream.checkpoint().unwrap(), Some(checkpoint));
         prop_assert_eq!((checkpoint.last_read_time_ms, checkpoint.timer_queue_offset), (now, 61));
+
         if is_wheel_stale {
             std::fs::write(dir.path().join("timerwheel"), []).unwrap();
         }
@@ -141,6 +144,7 @@ proptest! {
         let waits = |unit: &&TimerIndexEntry| !progress.is_delivered(unit.due_ms, unit.phy_offset);
         prop_assert_eq!(found, units.iter().filter(waits).copied().collect::<Vec<_>>());
         prop_assert_eq!(read_time, now);
+
         let beyond = units.iter().filter(waits).filter(|unit| unit.due_ms - now >= 172_800_000);
         prop_assert_eq!(far.get(), beyond.count());
     }
@@ -161,12 +165,14 @@ fn messages_that_wait_are_counted_by_topic_and_those_taken_back_are_not() {
     index
         .add(&[message(MINUTE, 1), message(90 * MINUTE, 2), other, delete])
         .unwrap();
+
     let waiting = |index: &TimerIndex| {
         let mut waiting: Vec<_> = index.waiting().into_iter().filter(|w| w.1 != 0).collect();
         waiting.sort_unstable();
         waiting
     };
     assert_eq!(waiting(&index), [(7, 1), (8, 1)]);
+
     index.take_due(MINUTE).unwrap().unwrap();
     assert_eq!(waiting(&index), []);
     let index = TimerIndex::open(dir.path().join("timers"), 2 * MINUTE).unwrap();
@@ -202,6 +208,7 @@ fn progress_is_believed_until_upstream_had_the_store() {
     };
     let (mut files, known) = open(false, None);
     assert_eq!(known, None);
+
     files.sync(&at(1)).unwrap();
     files.save(&at(2)).unwrap();
     assert_eq!(open(false, None).1, Some(at(2)), "killed");
@@ -211,6 +218,7 @@ fn progress_is_believed_until_upstream_had_the_store() {
         ..TimerCheckpoint::default()
     };
     assert_eq!(open(false, Some(&checkpoint)).1, None);
+
     files.written_for_upstream(&checkpoint, &at(3)).unwrap();
     assert_eq!(open(false, Some(&checkpoint)).1, Some(at(3)));
     checkpoint.version_counter += 1;

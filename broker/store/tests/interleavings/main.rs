@@ -179,11 +179,13 @@ fn a_reader_of_the_ring_gets_what_was_pushed_or_nothing() {
                 }
             })
         };
+
         for position in [1u64, 2, 4] {
             let end = if position == 2 { 4 } else { position + 1 };
             let bytes: Vec<u8> = (position..end).map(byte_at).collect();
             ring.push(&mut tail, &bytes);
         }
+
         reader.join().unwrap();
         assert_eq!((tail.next_phy_offset, ring.min_offset()), (5, 2));
     });
@@ -210,6 +212,7 @@ fn the_writer_reads_what_others_append_behind_it() {
                 }
             })
         };
+
         let (ring, _, appended) = &*shared;
         let end = appended.load(Ordering::Acquire);
         let mut at = 0;
@@ -219,6 +222,7 @@ fn the_writer_reads_what_others_append_behind_it() {
                 at += 1;
             }
         }
+
         assert_eq!(at, end, "everything that was appended can be read");
         appender.join().unwrap();
     });
@@ -234,12 +238,14 @@ fn no_request_for_a_flush_is_lost() {
             written: AtomicU64,
             flushed: AtomicU64,
         }
+
         let shared = Arc::new(SharedModelState {
             signal: WakeSignal::default(),
             wanted: CoalescingWakeupFlag::new(),
             written: AtomicU64::new(0),
             flushed: AtomicU64::new(0),
         });
+
         let flusher = {
             let shared = shared.clone();
             thread::spawn(move || {
@@ -252,6 +258,7 @@ fn no_request_for_a_flush_is_lost() {
                 }
             })
         };
+
         for end in 1..=2 {
             shared.written.store(end, Ordering::Release);
             shared.wanted.request(&shared.signal);
@@ -288,11 +295,13 @@ fn every_answer_is_given_once() {
             written: AtomicU64,
             given: AtomicU64,
         }
+
         let shared = Arc::new(SharedModelState {
             waiters: CommitLogOffsetWaiters::default(),
             written: AtomicU64::new(0),
             given: AtomicU64::new(0),
         });
+
         // The responses are different digits of the sum, so a missing or repeated response is
         // visible.
         let give = |shared: &SharedModelState, response| {
@@ -310,12 +319,14 @@ fn every_answer_is_given_once() {
                 })
             })
             .collect();
+
         for end in 1..=2 {
             shared.written.store(end, Ordering::Release);
             for response in shared.waiters.release(end) {
                 give(&shared, response);
             }
         }
+
         for sender in senders {
             sender.join().unwrap();
         }

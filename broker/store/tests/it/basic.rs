@@ -113,6 +113,7 @@ fn statuses_and_limits_are_upstream_s() {
         status("none", 5),
         (GetMessageStatus::NoMatchedLogicQueue, 0)
     );
+
     store.queue("t", 0).unwrap();
     assert_eq!(status("t", 5), (GetMessageStatus::NoMessageInQueue, 0));
     for i in 0..100u8 {
@@ -130,12 +131,14 @@ fn statuses_and_limits_are_upstream_s() {
         .unwrap();
         store.drive_blocking();
     }
+
     assert_eq!(status("t", 100), (GetMessageStatus::OffsetOverflowOne, 100));
     assert_eq!(
         status("t", 101),
         (GetMessageStatus::OffsetOverflowBadly, 100)
     );
     assert_eq!(status("t", -1), (GetMessageStatus::OffsetTooSmall, 0));
+
     let (result, bytes, _) = get(&store, &request("t", 0, 10, 100));
     assert_eq!(
         (
@@ -146,16 +149,19 @@ fn statuses_and_limits_are_upstream_s() {
         (GetMessageStatus::Found, 32, 42)
     );
     assert_eq!(bytes.len(), result.total_bytes);
+
     let mut one = request("t", 0, 10, 100);
     one.max_bytes = 1;
     assert_eq!(get(&store, &one).0.message_count, 1);
     one.max_bytes = 5000;
     assert_eq!(get(&store, &one).0.message_count, 2);
+
     let mut tagged = request("t", 0, 0, 10);
     tagged.filter = MessageFilter::Tags(&[2]);
     let (result, bytes, _) = get(&store, &tagged);
     assert_eq!((result.message_count, result.next_begin_offset), (10, 39));
     assert_eq!(body(records(&bytes)[1])[0], 6);
+
     tagged.filter = MessageFilter::Tags(&[9]);
     let result = get(&store, &tagged).0;
     assert_eq!(
@@ -198,12 +204,14 @@ fn a_filter_of_rare_messages_is_answered_once_for_many_and_not_on_a_thread_that_
 fn listeners_hear_of_records_after_they_can_be_read() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = small(dir.path());
+
     // Nothing is flushed meanwhile.
     config.spawns_background_threads = false;
     let store = open(config);
     let heard = Arc::new(Mutex::new(Vec::new()));
     let to = heard.clone();
     let weak = Arc::downgrade(&store);
+
     store.on_arrival(Box::new(move |batch| {
         for arrival in batch {
             let store = weak.upgrade().unwrap();
@@ -212,6 +220,7 @@ fn listeners_hear_of_records_after_they_can_be_read() {
             to.lock().unwrap().push(arrival.queue_offset);
         }
     }));
+
     let to = heard.clone();
     store.on_watermark(Box::new(move |w| {
         if w.written > w.flushed {
@@ -223,6 +232,7 @@ fn listeners_hear_of_records_after_they_can_be_read() {
         ..Default::default()
     }; 2];
     append(&store, "t", 0, &messages).unwrap();
+
     append(
         &store,
         "t",
@@ -233,6 +243,7 @@ fn listeners_hear_of_records_after_they_can_be_read() {
         }],
     )
     .unwrap();
+
     assert!(heard.lock().unwrap().is_empty());
     store.drive_blocking();
     assert_eq!(*heard.lock().unwrap(), [0, 1, -1]);
@@ -251,12 +262,14 @@ fn external_confirm_holds_back_what_is_visible() {
         (store.confirm_offset(), store.max_offset("t", 0)),
         (first.phy_offset, 1)
     );
+
     store.advance_confirm(first.end_phy_offset);
     store.drive_blocking();
     assert_eq!(
         (store.confirm_offset(), store.max_offset("t", 0)),
         (first.end_phy_offset, 2)
     );
+
     store.advance_confirm(u64::MAX);
     store.drive_blocking();
     assert_eq!(
@@ -280,6 +293,7 @@ fn a_confirm_mark_inside_a_record_or_padding_ends_at_the_border_before_it() {
         records[4].phy_offset > records[3].end_phy_offset,
         "no padding"
     );
+
     slave.require_gate();
     slave.follow_log().unwrap();
     slave.advance_confirm(u64::MAX);
@@ -306,6 +320,7 @@ fn a_confirm_mark_inside_a_record_or_padding_ends_at_the_border_before_it() {
         slave.follow_log().unwrap();
         assert_eq!(slave.last_record_end().unwrap(), border);
     }
+
     master.close_gate();
     master.follow_log().unwrap();
     assert_eq!(master.last_record_end().unwrap(), records[5].end_phy_offset);
@@ -335,6 +350,7 @@ fn keys_and_times_find_their_records() {
         )
         .unwrap();
     }
+
     store.drive_blocking();
     let offsets = |store: &MessageStore, key: &str, begin, end| -> Vec<i64> {
         store
@@ -404,6 +420,7 @@ fn keys_and_times_find_their_records() {
         ),
         (10_000, 10_000)
     );
+
     crash(store);
     let store = open_at(small(dir.path()), clock);
     assert_eq!(offsets(&store, "k7", 0, i64::MAX), [407, 307, 207, 107, 7]);
@@ -427,6 +444,7 @@ fn the_checkpoint_covers_the_index_also_before_its_file_is_full() {
             .map(|bytes| bytes.try_into().unwrap())
             .map_or(0, i64::from_be_bytes)
     };
+
     wait(|| {
         let mut files = fs::read_dir(dir.path().join("index")).into_iter().flatten();
         let end = files

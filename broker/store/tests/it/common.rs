@@ -109,6 +109,7 @@ pub(crate) fn append(
             queue.into_iter().chain(key).map(property).collect()
         })
         .collect();
+
     let puts: Vec<PutMessage<'_>> = messages
         .iter()
         .zip(&properties)

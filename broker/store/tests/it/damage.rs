@@ -78,11 +78,13 @@ fn ask(store: &MessageStore) {
             store.earliest_store_time(&topic, queue_id).unwrap();
         }
     }
+
     for key in 0..20 {
         store
             .query("t", &format!("k{key}"), 64, 0, i64::MAX)
             .unwrap();
     }
+
     store.record_at(store.min_phy_offset()).unwrap();
 }
 
@@ -100,6 +102,7 @@ fn whatever_bytes_the_files_hold_a_store_opens_or_says_why() {
         append(&store, "t", i32::from(i % 2), &[message]).unwrap();
         store.drive_blocking();
     }
+
     store.shutdown();
     drop(store);
     let mut rng = fastrand::Rng::with_seed(1);
@@ -112,6 +115,7 @@ fn whatever_bytes_the_files_hold_a_store_opens_or_says_why() {
             fs::write(dir.path().join("abort"), b"1").unwrap();
         }
         let mut done = Vec::new();
+
         for _ in 0..=rng.u8(..3) {
             done.push(damage(dir.path(), &mut rng));
         }
@@ -122,6 +126,7 @@ fn whatever_bytes_the_files_hold_a_store_opens_or_says_why() {
                 continue;
             }
         };
+
         opened += 1;
         ask(&store);
         let end = store.max_offset("t", 0);
@@ -132,6 +137,7 @@ fn whatever_bytes_the_files_hold_a_store_opens_or_says_why() {
             [b"goes on"],
             "{done:?}"
         );
+
         store.shutdown();
         drop(store);
         let store = open(small(dir.path()));
@@ -142,6 +148,7 @@ fn whatever_bytes_the_files_hold_a_store_opens_or_says_why() {
             "{done:?}"
         );
     }
+
     assert!(opened > ROUNDS / 2, "only {opened} of {ROUNDS} opened");
 }
 
@@ -155,6 +162,7 @@ fn a_damaged_record_is_never_served_and_costs_no_other() {
     store.shutdown();
     drop(store);
     let store = open(small(dir.path()));
+
     let first_bytes = || {
         let (result, bytes, in_memory) = get(&store, &request("t", 0, 0, 32));
         assert!(!in_memory && result.next_begin_offset == 10, "{result:?}");
@@ -165,6 +173,7 @@ fn a_damaged_record_is_never_served_and_costs_no_other() {
     };
     let (all, positions) = first_bytes();
     assert_eq!(all, [0, 2, 4, 6, 8, 10, 12, 14, 16, 18]);
+
     // Each record is read successfully before it is damaged. The damaged parts are its size, magic,
     // position, body length and body.
     let log = dir.path().join("commitlog").join(format!("{:020}", 0));
@@ -179,5 +188,6 @@ fn a_damaged_record_is_never_served_and_costs_no_other() {
         assert_eq!(first_bytes().0, left, "byte {field} of record {n}");
         log.write_all_at(&byte, positions[n] + field).unwrap();
     }
+
     assert_eq!(first_bytes().0, all);
 }

@@ -105,12 +105,14 @@ fn a_failed_write_poisons_the_store_and_a_restart_heals_it() {
         store.watermarks().has_store_failed && !store.wait_flushed(lost.end_phy_offset, TIMEOUT)
     );
     assert!(store.poisoned().unwrap().contains("os error 5"));
+
     let refused = append(&store, "t", 0, &[TestMessage::default()]);
     assert!(matches!(
         refused,
         Err(PutError::NotWritable(NotWritableReason::Poisoned(_)))
     ));
     assert_eq!(bodies(&store, "t", 0, 0), [b"good"]);
+
     disk.write.store(0, Ordering::SeqCst);
     store.shutdown();
     assert!(dir.path().join("abort").exists());
@@ -159,9 +161,11 @@ fn a_full_disk_refuses_writes_until_there_is_room_and_loses_nothing() {
     ));
     assert_eq!(store.poisoned(), None);
     assert_eq!(bodies(&store, "t", 0, 0), [b"before"]);
+
     disk.write.store(0, Ordering::SeqCst);
     wait(|| store.writable().is_ok());
     put(&store, "t", 0, b"after");
+
     // The thread that has retried the write may still be the writer.
     wait(|| store.max_offset("t", 0) == 3);
     let wanted: [&[u8]; 3] = [b"before", b"during", b"after"];
@@ -197,6 +201,7 @@ fn too_much_unflushed_is_answered_busy() {
     let store = MessageStore::open_with_disk(config, TestClock::at(0), disk.clone()).unwrap();
     disk.sync.store(100, Ordering::SeqCst);
     let mut busy = None;
+
     for _ in 0..1_000 {
         match append(
             &store,
@@ -214,6 +219,7 @@ fn too_much_unflushed_is_answered_busy() {
             }
         }
     }
+
     assert!(matches!(busy, Some(PutError::Busy(_))), "{busy:?}");
     disk.sync.store(0, Ordering::SeqCst);
     wait(|| append(&store, "t", 0, &[TestMessage::default()]).is_ok());
@@ -231,6 +237,7 @@ fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can
     let clock = TestClock::at(1_700_000_000_000);
     let store = MessageStore::open_with_disk(config.clone(), clock, disk.clone()).unwrap();
     let first = store.append_entry(1, 1, b"").unwrap();
+
     store.drive_blocking();
     store.advance_confirm(first.end());
     store.drive_blocking();
@@ -239,6 +246,7 @@ fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can
     store.advance_confirm(kept.end_phy_offset);
     store.drive_blocking();
     assert!(store.has_capacity(100_000));
+
     disk.write.store(3, Ordering::SeqCst);
     put(&store, "t", 0, b"not written");
     assert!(!store.has_capacity(1));
@@ -249,12 +257,14 @@ fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can
         let own = store.append_entry(2, 1, b"").unwrap();
         assert_eq!(own.term, 2);
     }
+
     // The new leader has other entries at this place. Removing ours works while the disk is full.
     store.truncate_from(3).unwrap();
     assert_eq!(
         (store.appended_offset(), store.last_entry().index),
         (kept.end_phy_offset, 2)
     );
+
     disk.write.store(0, Ordering::SeqCst);
     wait(|| store.has_capacity(1) && store.writable().is_ok());
     let own = store.append_entry(3, 1, b"").unwrap();
@@ -265,6 +275,7 @@ fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can
     store.open_gate(3).unwrap();
     let next = put(&store, "t", 0, b"next");
     assert_eq!(next.queue_offset, 1);
+
     wait(|| store.written_offset() >= next.end_phy_offset);
     store.advance_confirm(next.end_phy_offset);
     store.drive_blocking();
@@ -285,6 +296,7 @@ fn a_log_is_given_up_on_a_full_disk() {
     let clock = TestClock::at(1_700_000_000_000);
     let store = MessageStore::open_with_disk(config.clone(), clock, disk.clone()).unwrap();
     let first = store.append_entry(1, 1, b"").unwrap();
+
     store.drive_blocking();
     store.advance_confirm(first.end());
     store.drive_blocking();
@@ -294,6 +306,7 @@ fn a_log_is_given_up_on_a_full_disk() {
         key: "k",
         ..TestMessage::default()
     };
+
     for _ in 0..20 {
         append(&store, "t", 0, &[keyed]).unwrap();
     }
@@ -304,6 +317,7 @@ fn a_log_is_given_up_on_a_full_disk() {
     put(&store, "t", 0, b"not written");
     let entry = store::RaftEntryId { index: 99, term: 2 };
     store.start_after(entry, 32 << 10).unwrap();
+
     assert_eq!(
         (store.last_entry(), store.appended_offset()),
         (entry, 32 << 10)
@@ -316,6 +330,7 @@ fn a_log_is_given_up_on_a_full_disk() {
             .records
             .is_empty()
     );
+
     disk.write.store(0, Ordering::SeqCst);
     wait(|| store.writable().is_ok());
     crash(store);

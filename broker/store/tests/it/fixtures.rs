@@ -109,6 +109,7 @@ fn check(store: &MessageStore, expect: &Value) {
             queue["maxOffset"].as_i64().unwrap(),
             "{topic} {queue_id}"
         );
+
         let seen = read_queue(store, topic, queue_id);
         let mut digest = Sha256::new();
         for (i, s) in seen.iter().enumerate() {
@@ -118,6 +119,7 @@ fn check(store: &MessageStore, expect: &Value) {
             );
             digest.update(line.as_bytes());
         }
+
         assert_eq!(
             hex(&digest.finalize()),
             queue["digest"].as_str().unwrap(),
@@ -125,6 +127,7 @@ fn check(store: &MessageStore, expect: &Value) {
         );
         all.insert((topic.to_owned(), queue_id), seen);
     }
+
     assert_eq!(
         store.queues().values().map(Vec::len).sum::<usize>(),
         all.len()
@@ -146,6 +149,7 @@ fn check(store: &MessageStore, expect: &Value) {
             seen.record
         );
     }
+
     for (key, topics) in expect["keys"].as_object().unwrap() {
         for (topic, wanted) in topics.as_object().unwrap() {
             let mut wanted: Vec<(i64, i64)> = wanted
@@ -164,6 +168,7 @@ fn check(store: &MessageStore, expect: &Value) {
             assert_eq!(found, wanted, "{topic} {key}");
         }
     }
+
     assert_eq!(
         store.written_offset(),
         expect["commitLog"]["maxOffset"].as_u64().unwrap()
@@ -178,6 +183,7 @@ fn take_over(name: &str) {
     let max = store.max_offset("store-one", 0);
     assert_eq!(put(&store, "store-one", 0, b"ours").queue_offset, max);
     assert_eq!(bodies(&store, "store-one", 0, max), [b"ours"]);
+
     let end = store.written_offset();
     crash(store);
     let store = open(config(&root));
@@ -185,6 +191,7 @@ fn take_over(name: &str) {
         (store.written_offset(), store.max_offset("store-one", 0)),
         (end, max + 1)
     );
+
     store
         .truncate_to(expect["commitLog"]["maxOffset"].as_u64().unwrap())
         .unwrap();
@@ -254,11 +261,13 @@ fn the_pending_timer_messages_of_5_3_3_are_found_in_its_wheel() {
     let upstream = ApacheTimerWheelFiles::new(&root);
     let checkpoint = upstream.checkpoint().unwrap().unwrap();
     assert_eq!(checkpoint.timer_queue_offset, 26);
+
     let read = |phy_offset: u64, _| {
         Some(TimerIndexEntry::from_record(&store.record_at(phy_offset).unwrap()?)?.0)
     };
     let (mut units, read_time) = upstream.read(checkpoint.last_read_time_ms, &read).unwrap();
     assert_eq!(read_time, 1_797_550_900_000);
+
     units.sort_by_key(|unit| unit.phy_offset);
     let queue = store.query_consume_queue(TIMER_TOPIC, 0, 0, 100).unwrap();
     let expected: Vec<TimerIndexEntry> = queue[5..]

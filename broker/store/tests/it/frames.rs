@@ -71,6 +71,7 @@ fn only_what_is_committed_is_shown_and_all_of_it_after_a_restart() {
         append(&store, "t", 0, &[TestMessage::default()]),
         Err(PutError::NotLeader)
     );
+
     lead(&store, 1);
     let batch = [TestMessage {
         body: b"both",
@@ -78,6 +79,7 @@ fn only_what_is_committed_is_shown_and_all_of_it_after_a_restart() {
         ..TestMessage::default()
     }; 2];
     let first = append(&store, "t", 0, &batch).unwrap();
+
     store.drive_blocking();
     assert_eq!(store.max_offset("t", 0), 0);
     let frame = store.frame(2).unwrap().unwrap();
@@ -89,11 +91,13 @@ fn only_what_is_committed_is_shown_and_all_of_it_after_a_restart() {
             frame.phy_offset + FRAME_HEADER as u64
         )
     );
+
     store.advance_confirm(frame.end());
     store.drive_blocking();
     assert_eq!(bodies(&store, "t", 0, 0), [b"both", b"both"]);
     let later = put(&store, "t", 0, b"later");
     assert_eq!((later.queue_offset, store.max_offset("t", 0)), (2, 2));
+
     for clean in [true, false] {
         let kept = frames(&store);
         wait(|| store.flushed_offset() == store.written_offset() || !clean);
@@ -109,6 +113,7 @@ fn only_what_is_committed_is_shown_and_all_of_it_after_a_restart() {
         };
         assert_eq!(frames(&store_again), kept);
         assert!(store_again.max_offset("t", 0) <= 2);
+
         store_again.advance_confirm(first.end_phy_offset);
         store_again.drive_blocking();
         assert_eq!(bodies(&store_again, "t", 0, 0).len(), 2);
@@ -173,6 +178,7 @@ fn a_follower_holds_the_same_bytes_and_goes_on_as_leader() {
             "messages of earlier leaders are not in their queues yet"
         ))
     );
+
     commit_all(&follower);
     for queue_id in 0..3 {
         assert_eq!(
@@ -180,12 +186,14 @@ fn a_follower_holds_the_same_bytes_and_goes_on_as_leader() {
             bodies(&follower, "t", queue_id, 0)
         );
     }
+
     lead(&follower, 2);
     leader.close_gate();
     assert_eq!(
         append(&leader, "t", 0, &[TestMessage::default()]),
         Err(PutError::NotLeader)
     );
+
     let next = put(&follower, "t", 0, b"of the new leader");
     assert_eq!(next.queue_offset, 34);
     leader.follow_log().unwrap();
@@ -204,6 +212,7 @@ fn what_a_lost_leader_appended_is_rolled_back_with_its_queue_offsets() {
     fill(&old, 60);
     copy(&old, &new);
     let agreed = old.last_entry().index;
+
     fill(&old, 30);
     // The other members committed the first sixty entries, but the old leader does not know it.
     commit_all(&new);
@@ -219,6 +228,7 @@ fn what_a_lost_leader_appended_is_rolled_back_with_its_queue_offsets() {
             term: 1
         }
     );
+
     copy(&new, &old);
     commit_all(&old);
     assert_eq!(frames(&old), frames(&new));
@@ -228,6 +238,7 @@ fn what_a_lost_leader_appended_is_rolled_back_with_its_queue_offsets() {
             bodies(&new, "t", queue_id, 0)
         );
     }
+
     // Committed entries cannot be removed.
     assert!(old.truncate_from(agreed).is_err());
     assert!(old.truncate_from(old.last_entry().index + 1).is_ok());
@@ -251,6 +262,7 @@ fn padding_goes_with_the_entry_that_it_was_made_for() {
         let before = all[rolled - 1];
         let first = all[rolled];
         assert!(before.end() < first.phy_offset, "there is padding");
+
         if torn {
             store.shutdown();
             drop(store);
@@ -263,6 +275,7 @@ fn padding_goes_with_the_entry_that_it_was_made_for() {
             store.close_gate();
             store.truncate_from(first.index).unwrap();
         }
+
         assert_eq!(store.last_entry().index, before.index);
         assert_eq!(store.appended_offset(), before.end());
         let next = store.append_entry(2, OWN, b"").unwrap();
@@ -282,6 +295,7 @@ fn the_log_ends_before_the_first_frame_that_is_not_whole() {
     let all = frames(&store);
     store.shutdown();
     drop(store);
+
     for torn in [38, 20, 7] {
         let frame = all[torn];
         let size = 16 << 10;
@@ -295,6 +309,7 @@ fn the_log_ends_before_the_first_frame_that_is_not_whole() {
         assert_eq!(frames(&store), all[..torn]);
         crash(store);
     }
+
     let store = open(framed(dir.path()));
     commit_all(&store);
     lead(&store, 2);
@@ -325,12 +340,14 @@ fn the_table_of_entries_is_built_from_the_log_when_its_files_are_missing_or_wron
     wait(|| tables().len() > 2);
     store.shutdown();
     drop(store);
+
     let damages: [&dyn Fn(&Path); 4] = [
         &|_| {},
         &|path| fs::remove_file(path).unwrap(),
         &|path| fs::write(path, [0; 40]).unwrap(),
         &|path| fs::write(path, [0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 1, 1]).unwrap(),
     ];
+
     for damage in damages {
         tables().iter().for_each(|path| damage(path));
         let store = open(framed(dir.path()));
@@ -376,6 +393,7 @@ fn retention_leaves_index_and_term_of_what_it_took() {
     lead(&store, 3);
     fill(&store, 100);
     let before = frames(&store);
+
     commit_all(&store);
     wait(|| store.flushed_offset() == store.written_offset());
     store.shutdown();
@@ -383,6 +401,7 @@ fn retention_leaves_index_and_term_of_what_it_took() {
     let rounds = Arc::new(RetentionCountingClock::default());
     let store = MessageStore::open(config.clone(), rounds.clone()).unwrap();
     commit_all(&store);
+
     // A committed entry may still be needed, so only `allow_deletion_before` allows the deletion.
     let applied = before
         .iter()
@@ -393,6 +412,7 @@ fn retention_leaves_index_and_term_of_what_it_took() {
     let now = rounds.0.load(Ordering::SeqCst);
     wait(|| rounds.0.load(Ordering::SeqCst) > now + 2);
     assert_eq!(store.min_phy_offset(), 0);
+
     store.allow_deletion_before(applied.index).unwrap();
     store.delete_expired_now();
     wait(|| store.min_phy_offset() == applied.phy_offset);
@@ -411,6 +431,7 @@ fn retention_leaves_index_and_term_of_what_it_took() {
     );
     assert_eq!(store.entry_term(compacted.index).unwrap(), Some(3));
     assert_eq!(store.frame(compacted.index).unwrap(), None);
+
     crash(store);
     let store = MessageStore::open(config, rounds).unwrap();
     assert_eq!(store.compacted_entry(), compacted);
@@ -430,6 +451,7 @@ fn a_topic_that_is_made_anew_is_read_from_its_begin_though_a_late_record_came_fi
     commit_all(&store);
     copy(&store, &follower);
     commit_all(&follower);
+
     // The follower deletes the topic while a producer can still append to the leader's queue.
     follower.delete_topic("t").unwrap();
     put(&store, "t", 0, b"late");
@@ -483,6 +505,7 @@ fn a_log_that_is_given_up_goes_on_where_the_leader_s_begins() {
         term: 1,
     };
     let is_reading = AtomicBool::new(false);
+
     std::thread::scope(|scope| {
         // A reader can always tell an entry that was given up from one that is missing.
         scope.spawn(|| {
@@ -495,6 +518,7 @@ fn a_log_that_is_given_up_goes_on_where_the_leader_s_begins() {
         wait(|| is_reading.load(Ordering::SeqCst));
         behind.start_after(entry, first.phy_offset).unwrap();
     });
+
     assert_eq!((behind.last_entry(), behind.max_offset("t", 0)), (entry, 0));
     crash(behind);
     let behind = open(framed(b.path()));
@@ -502,12 +526,14 @@ fn a_log_that_is_given_up_goes_on_where_the_leader_s_begins() {
         (behind.last_entry(), behind.written_offset()),
         (entry, 32 << 10)
     );
+
     copy(&leader, &behind);
     commit_all(&behind);
     assert_eq!(frames(&behind), frames(&leader)[entry.index as usize..]);
     let min = behind.min_offset("t", 0);
     assert!(min > 0);
     assert_eq!(bodies(&behind, "t", 0, min), bodies(&leader, "t", 0, min));
+
     behind.shutdown();
     drop(behind);
     let behind = open(framed(b.path()));
@@ -553,6 +579,7 @@ fn a_restart_after_a_power_cut_reads_the_tail_alone() {
         put(&store, "t", 0, b"tail");
     }
     commit_all(&store);
+
     let all = frames(&store);
     let synced = all[101].phy_offset;
     let torn = all[all.len() - 10];
@@ -563,6 +590,7 @@ fn a_restart_after_a_power_cut_reads_the_tail_alone() {
         field(72) <= synced,
         "queues and index were not synced since"
     );
+
     crash(store);
     let size = 16 << 10;
     let path = dir
@@ -575,6 +603,7 @@ fn a_restart_after_a_power_cut_reads_the_tail_alone() {
     let store = open(framed(dir.path()));
     assert_eq!(frames(&store), all[..all.len() - 10]);
     assert!(store.stats().recovery_scanned_record_count < 30);
+
     let mut config = framed(dir.path());
     config.raft_log = Some(RaftLogOpenState {
         committed_phy_offset: 0,

@@ -103,6 +103,7 @@ impl ModelMember {
         config.delete_when = vec![clock().local_hour()];
         config.clean_resource_interval = Duration::from_millis(5);
         config.delete_commit_log_files_interval = Duration::ZERO;
+
         let mut member = Self {
             disk: Arc::default(),
             config,
@@ -207,6 +208,7 @@ impl ModelMember {
             let message = None;
             self.entries.push(ModelEntry { frame, message });
         }
+
         self.store().drive_blocking();
     }
 
@@ -289,6 +291,7 @@ impl ModelMember {
             }
             RaftLogOp::Expire => self.expire(),
         }
+
         self.check();
         self.durable = self.durable.max(self.store().flushed_offset());
     }
@@ -304,6 +307,7 @@ impl ModelMember {
             file_reserved_hours: 0,
             ..self.config.clone()
         });
+
         // The file that contains the end of the last committed entry must stay.
         let size = self.store().segment_size();
         wait(|| self.store().min_phy_offset() >= end.saturating_sub(1) / size * size);
@@ -311,6 +315,7 @@ impl ModelMember {
         let base = self.base();
         self.entries.retain(|e| e.frame.index > base);
         let store = self.store();
+
         // The queues are updated a little later.
         wait(|| {
             (0..QUEUES).all(|queue| {
@@ -343,6 +348,7 @@ impl ModelMember {
             store.read_frame(&entry.frame, &mut bytes).unwrap();
             assert!(entry.frame.verify(&bytes), "{:?}", entry.frame);
         }
+
         for queue in 0..QUEUES {
             let wanted: Vec<(i64, &[u8])> = self.shown(queue).collect();
             let min = store.min_offset("q", queue);

@@ -120,6 +120,7 @@ fn check(store: &MessageStore, log: &[LoggedRecord], rng: &mut Rng) {
             }
         }
     }
+
     for queue in QUEUES {
         let all = model.get(queue).map_or(&[][..], Vec::as_slice);
         let min = all.partition_point(|at| *at < store.min_phy_offset());
@@ -131,6 +132,7 @@ fn check(store: &MessageStore, log: &[LoggedRecord], rng: &mut Rng) {
         let from = rng.usize(min..=all.len());
         assert_eq!(positions(store, queue, from as i64), all[from..], "{queue}");
     }
+
     assert_eq!(store.light_queue_count(), model.len());
     let of_t = model.keys().filter(|q| q.starts_with("%LMQ%$t$")).count();
     assert_eq!(store.lite_queue_count("t"), of_t);
@@ -147,6 +149,7 @@ fn run_history(seed: u64) {
     let open = || try_open(config(dir.path()), TestClock::at(1 << 40), disk.clone()).unwrap();
     let mut store = open();
     let mut log = Vec::<LoggedRecord>::new();
+
     for _ in 0..60 {
         let queue = QUEUES[rng.usize(1..QUEUES.len())];
         match rng.u8(..16) {
@@ -210,9 +213,11 @@ fn run_history(seed: u64) {
                 store = open();
             }
         }
+
         log.retain(|record| record.end <= store.confirm_offset());
         check(&store, &log, rng);
     }
+
     assert!(!dir.path().join("consumequeue").join(QUEUES[0]).exists());
 }
 
@@ -245,6 +250,7 @@ fn a_long_queue_is_read_from_any_offset_and_searched_by_time() {
         (4200, 1)
     );
     assert_eq!(files_in(&dir.path().join("lightqueues")).len(), 1);
+
     for offset in [0, 14, 15, 16, 255, 256, 1234, 4094, 4095, 4096, 4199] {
         let units = store.query_consume_queue(QUEUES[0], 0, offset, 1).unwrap();
         assert_eq!(units[0].0 as u64, sent[offset as usize]);
@@ -255,11 +261,13 @@ fn a_long_queue_is_read_from_any_offset_and_searched_by_time() {
         let lite = store.light_queue(&format!("%LMQ%$t${offset}")).unwrap();
         assert_eq!(lite.last_store_timestamp, 1000 + offset);
     }
+
     // A handle that is in use survives thousands of others.
     let held = store.queue("%LMQ%waiting", 0).unwrap();
     for (n, position) in sent.iter().enumerate() {
         assert_eq!(positions(&store, &format!("%LMQ%$t${n}"), 0), [*position]);
     }
+
     send(&store, &["%LMQ%waiting"]);
     assert_eq!(held.max_offset(), 1);
     store.delete_topic("t").unwrap();
@@ -341,6 +349,7 @@ fn queues_are_exported_as_files_and_taken_over_from_them() {
     let min = store.min_offset(long, 0);
     let expected = positions(&store, long, min);
     assert!(min > 0);
+
     store.export_light_queues().unwrap();
     store.shutdown();
     fs::remove_dir_all(dir.path().join("lightqueues")).unwrap();

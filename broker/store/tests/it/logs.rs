@@ -44,6 +44,7 @@ fn a_copy_in_chunks_of_any_size_is_byte_for_byte_the_same_and_can_take_over() {
             .unwrap();
             master.drive_blocking();
         }
+
         copy(&master, &slave, chunk);
         assert_eq!(slave.confirm_offset(), master.written_offset());
         for queue_id in 0..2 {
@@ -52,6 +53,7 @@ fn a_copy_in_chunks_of_any_size_is_byte_for_byte_the_same_and_can_take_over() {
                 bodies(&master, "t", queue_id, 0)
             );
         }
+
         assert_eq!(
             slave.query("t", "k3", 9, 0, i64::MAX).unwrap().records,
             master.query("t", "k3", 9, 0, i64::MAX).unwrap().records
@@ -64,11 +66,13 @@ fn a_copy_in_chunks_of_any_size_is_byte_for_byte_the_same_and_can_take_over() {
             };
             assert_eq!(read(&dirs[1]), read(&dirs[0]));
         }
+
         assert!(matches!(
             slave.append_raw(0, b"x"),
             Err(PutError::WrongPosition { .. })
         ));
         assert_eq!(put(&slave, "t", 1, b"own").queue_offset, n as i64 / 2);
+
         crash(slave);
         let slave = open(small(dirs[1].path()));
         assert_eq!(bodies(&slave, "t", 1, n as i64 / 2), [b"own"]);
@@ -88,11 +92,13 @@ fn a_half_received_record_is_not_visible_and_can_be_cut() {
         .unwrap();
     slave.append_raw(0, &bytes).unwrap();
     slave.drive_blocking();
+
     assert_eq!(
         (slave.written_offset(), slave.confirm_offset()),
         (half.end_phy_offset - 3, half.phy_offset)
     );
     assert_eq!(slave.max_offset("t", 0), 1);
+
     slave.truncate_to(half.phy_offset).unwrap();
     assert_eq!(put(&slave, "t", 0, b"mine").queue_offset, 1);
     assert_eq!(bodies(&slave, "t", 0, 0), [&b"whole"[..], b"mine"]);
@@ -118,6 +124,7 @@ fn an_empty_store_can_begin_at_any_segment() {
         get(&slave, &request("t", 0, 0, 1)).0.status,
         GetMessageStatus::OffsetTooSmall
     );
+
     crash(slave);
     let slave = open(small(dirs[1].path()));
     assert_eq!(
@@ -172,6 +179,7 @@ fn expired_segments_go_and_minimum_offsets_rise() {
         .unwrap();
         store.drive_blocking();
     }
+
     put(&store, "idle", 0, b"last");
     assert!(store.wait_flushed(store.written_offset(), TIMEOUT));
     let last = store.written_offset();
@@ -183,6 +191,7 @@ fn expired_segments_go_and_minimum_offsets_rise() {
     wait(|| store.min_offset("t", 0) > 180);
     let min = store.min_offset("t", 0);
     assert_eq!(bodies(&store, "t", 0, min)[0][0], min as u8);
+
     let (result, ..) = get(&store, &request("t", 0, 0, 1));
     assert_eq!(
         (result.status, result.next_begin_offset),
@@ -196,6 +205,7 @@ fn expired_segments_go_and_minimum_offsets_rise() {
             .is_empty()
     );
     assert!(store.record_at(0).unwrap().is_none());
+
     wait(|| {
         fs::read_dir(dir.path().join("consumequeue/t/0"))
             .unwrap()
@@ -203,6 +213,7 @@ fn expired_segments_go_and_minimum_offsets_rise() {
             <= 2
     });
     assert_eq!(put(&store, "t", 0, b"next").queue_offset, 200);
+
     crash(store);
     let store = open_at(config, clock);
     assert_eq!(
@@ -224,11 +235,13 @@ fn a_deleted_topic_begins_anew_at_zero() {
     assert_eq!(store.max_offset("t", 0), 0);
     assert!(store.queues().keys().eq(["other"]));
     assert_eq!(put(&store, "t", 0, b"new").queue_offset, 0);
+
     store.shutdown();
     drop(store);
     let store = open(small(dir.path()));
     assert_eq!(bodies(&store, "t", 0, 0), [b"new"]);
     crash(store);
+
     // Also if the queues are rebuilt from a log that still contains the old records.
     fs::remove_dir_all(dir.path().join("consumequeue")).unwrap();
     let store = open(small(dir.path()));
@@ -255,6 +268,7 @@ fn many_queues_open_at_once_and_lazily() {
         )
         .unwrap();
     }
+
     store.drive_blocking();
     store.shutdown();
     drop(store);
@@ -279,6 +293,7 @@ fn a_damaged_queue_comes_back_from_the_log() {
     store.shutdown();
     drop(store);
     let files = dir.path().join("consumequeue/t");
+
     let damages: [&dyn Fn(); 8] = [
         // A shorter file, whose length is still a multiple of the unit size. It must not change the
         // queue's file size.
@@ -303,6 +318,7 @@ fn a_damaged_queue_comes_back_from_the_log() {
         &|| fs::write(files.join("0/00000000000000001000"), [0x11; 1000]).unwrap(),
         &|| fs::write(files.join("0/00000000000000001000"), [0; 30]).unwrap(),
     ];
+
     for damage in damages {
         damage();
         let store = open(small(dir.path()));
@@ -326,6 +342,7 @@ fn the_lost_first_files_of_a_long_queue_come_back_from_the_log() {
         put(&store, "short", 0, b"x");
     }
     let wanted = bodies(&store, "t", 0, 0);
+
     store.shutdown();
     drop(store);
     let file = |base: u32| dir.path().join(format!("consumequeue/t/0/{base:020}"));
@@ -368,6 +385,7 @@ fn lost_and_damaged_index_files_are_rebuilt() {
         };
         append(&store, "t", 0, &[message]).unwrap();
     }
+
     store.drive_blocking();
     store.shutdown();
     drop(store);
@@ -380,6 +398,7 @@ fn lost_and_damaged_index_files_are_rebuilt() {
         files.sort();
         files.swap_remove(n)
     };
+
     let damages: [&dyn Fn(); 6] = [
         &|| fs::remove_file(nth(0)).unwrap(),
         &|| fs::remove_file(nth(2)).unwrap(),
@@ -391,6 +410,7 @@ fn lost_and_damaged_index_files_are_rebuilt() {
         },
         &|| fs::remove_dir_all(&index).unwrap(),
     ];
+
     for (n, damage) in damages.iter().enumerate() {
         damage();
         for _ in 0..2 {
@@ -415,6 +435,7 @@ fn index_files_are_deleted_while_queries_read_them() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = small(dir.path());
     config.file_reserved_hours = 0;
+
     // Much later than the files' times, so that all files are expired.
     let store = open_at(config, TestClock::at(4_000_000_000_000));
     let done = std::sync::atomic::AtomicBool::new(false);
@@ -427,6 +448,7 @@ fn index_files_are_deleted_while_queries_read_them() {
                 }
             });
         }
+
         for i in 0..3_000u32 {
             let key = format!("k{i} all");
             let message = TestMessage {
@@ -445,8 +467,10 @@ fn index_files_are_deleted_while_queries_read_them() {
                 wait(|| store.min_phy_offset() > before);
             }
         }
+
         done.store(true, std::sync::atomic::Ordering::Relaxed);
     });
+
     wait(|| {
         store
             .query("t", "all", 64, 0, i64::MAX)
@@ -484,6 +508,7 @@ fn zeroing_ahead_never_meets_the_writer() {
     config.tail_cache_bytes = 4 << 20;
     config.max_index_num = 100_000;
     let store = open(config.clone());
+
     std::thread::scope(|scope| {
         for queue_id in 0..2 {
             let store = &store;
@@ -502,8 +527,10 @@ fn zeroing_ahead_never_meets_the_writer() {
             });
         }
     });
+
     assert!(store.wait_flushed(store.appended_offset(), TIMEOUT));
     crash(store);
+
     // Force recovery to read and check all messages.
     fs::remove_dir_all(dir.path().join("consumequeue")).unwrap();
     let store = open(config);
@@ -554,6 +581,7 @@ fn a_clock_that_is_set_forward_deletes_no_fresh_file() {
     let mut config = small(dir.path());
     config.file_reserved_hours = 1;
     let store = MessageStore::open(config, Arc::clone(&clock) as Arc<dyn Clock>).unwrap();
+
     for _ in 0..40 {
         put(&store, "t", 0, &[b'x'; 1000]);
     }
@@ -568,6 +596,7 @@ fn a_clock_that_is_set_forward_deletes_no_fresh_file() {
     rounds(2);
     clock.wall.fetch_add(1_000 * HOUR, Ordering::SeqCst);
     rounds(3);
+
     assert_eq!(store.min_phy_offset(), 0);
     clock.pass(2 * HOUR);
     wait(|| {

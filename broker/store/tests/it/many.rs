@@ -26,6 +26,7 @@ fn a_million_messages_in_ten_thousand_queues_are_all_there_after_a_kill() {
     config.tail_cache_bytes = 16 << 20;
     let store = open(config.clone());
     let began = Instant::now();
+
     for round in 0..ROUNDS {
         for n in 0..TOPICS * QUEUES {
             let bodies: Vec<[u8; 8]> = (0..BATCH)
@@ -43,6 +44,7 @@ fn a_million_messages_in_ten_thousand_queues_are_all_there_after_a_kill() {
             store.drive_blocking();
         }
     }
+
     println!("appended in {:?}", began.elapsed());
     crash(store);
     let began = Instant::now();
@@ -54,6 +56,7 @@ fn a_million_messages_in_ten_thousand_queues_are_all_there_after_a_kill() {
         let max = store.max_offset(&format!("t{}", n / QUEUES), n % QUEUES);
         assert_eq!(max, ROUNDS * BATCH, "queue {n}");
     }
+
     // Check the complete content of some queues.
     for n in (0..TOPICS * QUEUES).step_by(997) {
         let found = bodies(&store, &format!("t{}", n / QUEUES), n % QUEUES, 0);
@@ -62,5 +65,6 @@ fn a_million_messages_in_ten_thousand_queues_are_all_there_after_a_kill() {
             .collect();
         assert_eq!(found, wanted);
     }
+
     println!("checked in {:?}", began.elapsed());
 }

@@ -62,6 +62,7 @@ fn filled(shutdown: Shutdown) -> (tempfile::TempDir, RecordRanges) {
         })
         .collect::<RecordRanges>();
     assert!(places[COUNT - 1].1 > 7 * SEGMENT);
+
     if shutdown == Shutdown::Clean {
         store.shutdown();
     }
@@ -143,6 +144,7 @@ fn log_files_that_are_missing_are_passed_over_whatever_else_is() {
         (&[2], &["offsets", "queues", "checkpoint", "index"]),
     ];
     let cases = SHUTDOWNS.map(|shutdown| losses.map(|loss| (shutdown, loss)));
+
     for (shutdown, (gone, beside)) in cases.concat() {
         let what = format!("{shutdown:?}, without log files {gone:?} and {beside:?}");
         let (dir, places) = filled(shutdown);
@@ -150,6 +152,7 @@ fn log_files_that_are_missing_are_passed_over_whatever_else_is() {
         for nth in gone {
             fs::remove_file(log_file(root, *nth)).unwrap();
         }
+
         for name in beside {
             let path = root.join(name);
             let removed = if path.is_dir() {
@@ -163,6 +166,7 @@ fn log_files_that_are_missing_are_passed_over_whatever_else_is() {
                 "{what}: {name}"
             );
         }
+
         let is_lost = |begin: u64, _| gone.contains(&(begin / SEGMENT));
         check(root, &places, is_lost, &what);
     }
@@ -179,6 +183,7 @@ fn the_last_log_file_with_messages_is_missing() {
         let is_lost = |begin: u64, _| begin / SEGMENT == last;
         let left = (0..COUNT).filter(|n| !is_lost(places[*n].0, 0)).count();
         let mut next = None;
+
         for _ in 0..3 {
             let store = reopen(dir.path());
             let seen = consume(&store, 0);
@@ -235,6 +240,7 @@ fn without_its_last_files_the_log_goes_on_where_it_ends() {
                 break;
             }
         }
+
         let left = places
             .iter()
             .filter(|(begin, _)| *begin < 5 * SEGMENT)
@@ -246,6 +252,7 @@ fn without_its_last_files_the_log_goes_on_where_it_ends() {
             shutdown != Shutdown::Clean || store.last_shutdown() == store::LastShutdown::PowerLost
         );
         assert_eq!(consume(&store, 0), Vec::from_iter(0..left));
+
         let next = put(&store, "t", 0, message(left).as_bytes());
         assert_eq!(next.queue_offset, left as i64);
         assert_eq!(consume(&store, 0), Vec::from_iter(0..=left));
@@ -268,6 +275,7 @@ fn damage_within_a_log_file_takes_what_it_hit_and_no_more() {
                 .unwrap()
         };
         let garbage = 2 * SEGMENT + 5000..2 * SEGMENT + 5700;
+
         log(2).write_all_at(&[0xA5; 700], 5000).unwrap();
         // Change one byte of a body.
         let (begin, end) = places[COUNT / 2];
@@ -276,6 +284,7 @@ fn damage_within_a_log_file_takes_what_it_hit_and_no_more() {
             .unwrap();
         log(5).set_len(9000).unwrap();
         log(6).set_len(0).unwrap();
+
         for name in beside {
             let path = root.join(name);
             if path.is_dir() {
@@ -284,6 +293,7 @@ fn damage_within_a_log_file_takes_what_it_hit_and_no_more() {
                 fs::remove_file(path).unwrap()
             }
         }
+
         let is_lost = |from: u64, to: u64| {
             from < garbage.end && to > garbage.start
                 || (from, to) == (begin, end)
@@ -378,6 +388,7 @@ fn keys_that_were_only_in_memory_are_indexed_again_after_a_kill() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = small(dir.path());
     config.spawns_background_threads = false;
+
     // Several runs of pages with slots, and a last page that is not full.
     (config.max_hash_slot_num, config.max_index_num) = (100_000, 10_000);
     let store = open_at(config.clone(), TestClock::at(START_MS));
@@ -387,6 +398,7 @@ fn keys_that_were_only_in_memory_are_indexed_again_after_a_kill() {
     };
     let key = |n: usize| format!("k{}", n * n * 7919);
     let mut written = Vec::new();
+
     for n in 0..COUNT {
         put_with_key(&store, &key(n));
         if n == 500 {
@@ -394,6 +406,7 @@ fn keys_that_were_only_in_memory_are_indexed_again_after_a_kill() {
             written = index_file();
         }
     }
+
     store.step(StoreBackgroundTaskKind::Dispatch);
     assert!(index_file() == written, "the index waits for its next sync");
     crash(store);
@@ -450,6 +463,7 @@ fn files_of_others_are_left_alone() {
         }
         fs::create_dir(directory.join("lost+found")).unwrap();
     }
+
     check(root, &places, |_, _| false, "with unrelated files");
     let store = reopen(root);
     assert_eq!(Vec::from_iter(store.queues().into_keys()), ["t"]);
@@ -499,12 +513,14 @@ fn a_member_of_a_group_with_a_gap_in_its_log_is_refused() {
         config.commit_log_path = Some(directory.clone());
         config.raft_log = Some(store::RaftLogOpenState::default());
         fs::create_dir_all(&directory).unwrap();
+
         for (nth, length) in [(0, Some(SEGMENT)), (1, second), (2, Some(SEGMENT))] {
             if let Some(length) = length {
                 let file = directory.join(format!("{:020}", nth * SEGMENT));
                 fs::write(file, vec![0; length as usize]).unwrap();
             }
         }
+
         for _ in 0..2 {
             let opened = try_open(config.clone(), TestClock::at(0), Arc::new(RealDisk));
             let Err(StoreError::Damaged(text)) = opened else {

@@ -90,6 +90,7 @@ fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
     for known in model {
         queues.entry(known.queue_id).or_default().push(known);
     }
+
     for queue_id in 0..4 {
         let known = queues.get(&queue_id).map_or(&[][..], |known| known);
         let wanted: Vec<&[u8]> = known.iter().map(|k| &k.body[..]).collect();
@@ -106,6 +107,7 @@ fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
                 .collect::<Vec<_>>()
         );
         assert_eq!(min, known.first().map_or(max, |first| first.queue_offset));
+
         let floor = floors[queue_id as usize];
         assert!(
             max >= floor,
@@ -113,6 +115,7 @@ fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
         );
         assert_eq!(bodies(store, "q", queue_id, min), wanted);
     }
+
     for known in model.iter().rev().take(3).filter(|k| !k.key.is_empty()) {
         let found = store
             .query("q", &known.key, 64, 0, i64::MAX)
@@ -128,6 +131,7 @@ fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
             known.key
         );
     }
+
     if let Some(known) = model.last() {
         assert_eq!(
             body(&store.record_at(known.phy_offset).unwrap().unwrap()),
@@ -178,6 +182,7 @@ fn lose(
         update_crc(&mut bytes);
         fs::write(&offsets, &bytes).unwrap();
     }
+
     let synced = *queues_synced;
     let mut queue_files = Vec::new();
     files(&root.join("consumequeue"), &mut queue_files);
@@ -193,16 +198,19 @@ fn lose(
         }
         fs::write(path, bytes).unwrap();
     }
+
     let lost: Vec<&ModelMessage> = model.iter().filter(|k| k.phy_offset >= flushed).collect();
     let Some(first) = (!lost.is_empty()).then(|| lost[point as usize % lost.len()]) else {
         return u64::MAX;
     };
+
     // The damage starts inside the record, but before its properties. These have no checksum, so
     // zeros in them could not be detected.
     const PROPERTIES: u64 = 16;
     let mut at = first.phy_offset + u64::from(point) % (first.end - first.phy_offset - PROPERTIES);
     let damaged = at;
     let mut left = hole.map_or(u64::MAX, |n| u64::from(n).max(first.end - at));
+
     while left > 0 {
         let base = at - at % SEGMENT;
         let Ok(file) = fs::OpenOptions::new()
@@ -216,12 +224,14 @@ fn lose(
         at += n;
         left -= n;
     }
+
     damaged
 }
 
 fn run(ops: Vec<StoreOp>) {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path();
+
     // Much later than the files' times, so that all files are expired.
     let clock = TestClock::at(4_000_000_000_000);
     let mut config = small(root);
@@ -236,6 +246,7 @@ fn run(ops: Vec<StoreOp>) {
     let mut durable = 0;
     let mut queues_synced = 0;
     let mut floors = [0; 4];
+
     for op in ops {
         // Recovery compares timestamps, so they must differ.
         clock.set(clock.now_ms() + 2_000);
@@ -243,6 +254,7 @@ fn run(ops: Vec<StoreOp>) {
             store.shutdown();
             crash(store);
         };
+
         match op {
             StoreOp::Append {
                 queue_id,
@@ -373,6 +385,7 @@ fn run(ops: Vec<StoreOp>) {
                 queues_synced = queues_synced.min(position);
             }
         }
+
         check(&store, &model, floors);
         durable = durable.max(store.flushed_offset());
     }

@@ -84,6 +84,7 @@ impl Disk for TornDisk {
             });
         let len: usize = buffers.iter().map(|b| b.len()).sum();
         let end = (position + len as u64).next_multiple_of(PAGE);
+
         for page in position / PAGE..end / PAGE {
             let known = cached.pages.entry(page).or_insert_with(|| {
                 let mut bytes = vec![0; PAGE as usize];
@@ -98,6 +99,7 @@ impl Disk for TornDisk {
             });
             known.dirty = true;
         }
+
         RealDisk.write_at(file, buffers, position)
     }
 
@@ -163,9 +165,11 @@ fn what_a_failed_sync_left_in_memory_alone_does_not_count_as_flushed_after_a_res
     let store = open_on(&disk, config(dir.path()));
     let good = put(&store, "t", 0, b"good");
     assert!(store.wait_flushed(good.end_phy_offset, TIMEOUT));
+
     disk.fails.store(true, Ordering::SeqCst);
     let torn = put(&store, "t", 0, &[7; 6000]);
     assert!(!store.wait_flushed(torn.end_phy_offset, TIMEOUT) && store.poisoned().is_some());
+
     // This syncs queues and index too.
     store.shutdown();
     drop(store);
@@ -176,6 +180,7 @@ fn what_a_failed_sync_left_in_memory_alone_does_not_count_as_flushed_after_a_res
     assert_eq!(store.last_shutdown(), LastShutdown::PowerLost);
     assert_eq!(bodies(&store, "t", 0, 0).len(), 2);
     assert!(store.wait_flushed(torn.end_phy_offset, TIMEOUT));
+
     crash(store);
     disk.power_cut();
     another_boot(dir.path());
@@ -194,6 +199,7 @@ fn what_the_last_life_did_not_see_synced_is_written_once_more() {
     let store = open_on(&disk, slow.clone());
     let good = put(&store, "t", 0, b"good");
     assert!(store.wait_flushed(good.end_phy_offset, TIMEOUT));
+
     let torn = put(&store, "t", 0, &[7; 6000]);
     crash(store);
     disk.fails.store(true, Ordering::SeqCst);
@@ -201,6 +207,7 @@ fn what_the_last_life_did_not_see_synced_is_written_once_more() {
         disk.sync_file_system(&File::open(dir.path()).unwrap())
             .is_some()
     );
+
     disk.fails.store(false, Ordering::SeqCst);
     let store = open_on(&disk, slow);
     assert_eq!(store.last_shutdown(), LastShutdown::Killed);
@@ -220,6 +227,7 @@ fn a_failed_sync_is_forgotten_once_a_restart_has_settled_it() {
     disk.fails.store(true, Ordering::SeqCst);
     let torn = put(&store, "t", 0, b"torn");
     assert!(!store.wait_flushed(torn.end_phy_offset, TIMEOUT));
+
     crash(store);
     // While the disk still fails, the store must not open.
     let clock = TestClock::at(1_700_000_000_000);
@@ -227,6 +235,7 @@ fn a_failed_sync_is_forgotten_once_a_restart_has_settled_it() {
     disk.fails.store(false, Ordering::SeqCst);
     let store = open_on(&disk, config(dir.path()));
     assert!(store.wait_flushed(torn.end_phy_offset, TIMEOUT));
+
     store.shutdown();
     drop(store);
     let store = open_on(&disk, config(dir.path()));
@@ -296,6 +305,7 @@ fn units_behind_a_gap_never_come_back() {
     put_one(&store);
     store.shutdown();
     drop(store);
+
     let store = open(config.clone());
     let places = [(); 3].map(|()| put_one(&store));
     let units = root.join("consumequeue/q/3/00000000000000000000");
@@ -309,6 +319,7 @@ fn units_behind_a_gap_never_come_back() {
     let log = root.join("commitlog/00000000000000000000");
     edit(&log, &[0; 4096], places[1]);
     another_boot(root);
+
     // Much later than the files' times, so that all files are expired.
     let open = || open_at(config.clone(), TestClock::at(4_000_000_000_000));
     let store = open();
@@ -318,6 +329,7 @@ fn units_behind_a_gap_never_come_back() {
         put(&store, "q", 0, &[2; 1000]);
     }
     assert!(store.wait_flushed(store.written_offset(), TIMEOUT));
+
     store.delete_expired_now();
     wait(|| store.min_phy_offset() > places[2]);
     wait(|| store.min_offset("q", 3) == 4);

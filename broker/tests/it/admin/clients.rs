@@ -98,6 +98,7 @@ async fn broadcasting_members_are_not_told() {
     first.heartbeat(&heartbeat).await;
     heartbeat.client_id = "c2".to_owned();
     second.heartbeat(&heartbeat).await;
+
     // A request to a consumer of a clustering group follows. It arrives after anything that was
     // sent to the first group.
     first.heartbeat(&consumer("c1", "G", &["T"])).await;
@@ -284,6 +285,7 @@ async fn requests_in_hand_have_a_bound_of_memory() {
         ..RemotingCommand::request(code::GET_CONSUMER_RUNNING_INFO)
     }
     .with_body(vec![b'x'; 15 * 1024 * 1024]);
+
     // Four such requests reach the limit while the client does not answer. Further ones are refused
     // at once.
     let address = rig.broker.state.node.listen_address().to_string();
@@ -294,6 +296,7 @@ async fn requests_in_hand_have_a_bound_of_memory() {
         let large = large.clone();
         answers.spawn(async move { caller.invoke(&address, large, TIMEOUT).await });
     }
+
     for _ in 0..2 {
         let refused = answers.join_next().await.unwrap().unwrap().unwrap();
         assert_eq!(refused.code, response_code::SYSTEM_BUSY);
@@ -314,6 +317,7 @@ async fn queue_locks_belong_to_one_client() {
     let locked = json_body(&rig.admin.with_body(code::LOCK_BATCH_MQ, lock("c1")).await);
     assert_recorded_shape(number, body, &locked);
     assert_eq!(locked["lockOKMQSet"].as_array().unwrap().len(), 1);
+
     let refused = json_body(&rig.admin.with_body(code::LOCK_BATCH_MQ, lock("c2")).await);
     assert_eq!(refused.to_string(), r#"{"lockOKMQSet":[]}"#);
     assert_eq!(
@@ -323,6 +327,7 @@ async fn queue_locks_belong_to_one_client() {
             .code,
         0
     );
+
     let locked = json_body(&rig.admin.with_body(code::LOCK_BATCH_MQ, lock("c2")).await);
     assert_eq!(locked["lockOKMQSet"].as_array().unwrap().len(), 1);
     rig.stop().await;
@@ -343,6 +348,7 @@ async fn a_filter_that_is_switched_off_is_refused_when_the_consumer_starts() {
             .code,
         response_code::SUCCESS
     );
+
     let refused = rig
         .admin
         .with_body(code::CHECK_CLIENT_CONFIG, check("SQL92"))

@@ -13,6 +13,7 @@ async fn runtime_info_has_every_key_that_tools_read() {
     rig.admin.produce("T", 0, "x", "").await;
     let info = rig.admin.ok_json(code::GET_BROKER_RUNTIME_INFO, &[]).await;
     let (number, body) = recorded!(28);
+
     // Two keys contain a path or a log level in their names.
     let body = body
         .replace(
@@ -21,6 +22,7 @@ async fn runtime_info_has_every_key_that_tools_read() {
         )
         .replace("scheduleMessageOffset_1", "runtime");
     assert_recorded_shape(number, &body, &info);
+
     let table = &info["table"];
     assert_eq!(table["getTransferedTps"], table["getTransferredTps"]);
     assert_eq!(table["putTps"].as_str().unwrap().split(' ').count(), 3);
@@ -288,6 +290,7 @@ async fn statistics_of_topics_and_groups() {
         .await;
     let (number, body) = recorded!(315);
     assert_recorded_shape(number, body, &data);
+
     let absent = rig
         .admin
         .call(
@@ -312,6 +315,7 @@ async fn upkeep_and_what_slaves_ask_for() {
     ] {
         rig.admin.ok(request, &[]).await;
     }
+
     let (number, body) = recorded!(402);
     assert_recorded_shape(
         number,
@@ -320,12 +324,14 @@ async fn upkeep_and_what_slaves_ask_for() {
             .ok_json(code::GET_ALL_MESSAGE_REQUEST_MODE, &[])
             .await,
     );
+
     let (number, body) = recorded!(45);
     assert_recorded_shape(
         number,
         body,
         &rig.admin.ok_json(code::GET_ALL_DELAY_OFFSET, &[]).await,
     );
+
     let (number, body) = recorded!(907);
     assert_recorded_shape(
         number,

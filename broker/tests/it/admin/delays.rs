@@ -35,6 +35,7 @@ async fn a_delayed_message_arrives_on_time_and_unchanged() {
     let sent = clock.now_ms();
     rig.admin.produce("T", 1, "later", properties).await;
     assert_eq!(rig.admin.pull("G", "T", 1, 0).await.code, 19);
+
     clock.set_forward(Duration::from_secs(3_599));
     let body = rig.admin.until_pulled("G", "T", 1, 0).await;
     let record = MessageRecordView::parse(&body).unwrap();
@@ -47,6 +48,7 @@ async fn a_delayed_message_arrives_on_time_and_unchanged() {
         (record.body, record.topic, record.queue_id, record.flag),
         (&b"later"[..], &b"T"[..], 1, 7)
     );
+
     for (name, value) in [
         ("DELAY", "1"),
         ("REAL_TOPIC", "T"),
@@ -56,6 +58,7 @@ async fn a_delayed_message_arrives_on_time_and_unchanged() {
     ] {
         assert_eq!(property(&record, name).as_deref(), Some(value), "{name}");
     }
+
     let fields = [
         ("topic", "T"),
         ("queueId", "1"),
@@ -66,6 +69,7 @@ async fn a_delayed_message_arrives_on_time_and_unchanged() {
         rig.admin.ok_json(code::QUERY_CONSUME_QUEUE, &fields).await["queueData"][0]["tagsCode"],
         2_598_919
     );
+
     eventually("the offset of the level", async || {
         let delays = rig.admin.ok(code::GET_ALL_DELAY_OFFSET, &[]).await;
         delays.body.ends_with(br#""offsetTable":{1:1}}"#)
@@ -100,6 +104,7 @@ async fn what_waits_is_delivered_after_a_restart_and_nothing_twice() {
     rig.admin.create_group("G").await;
     rig.admin.produce("T", 0, "first", "DELAY\u{1}1\u{2}").await;
     rig.admin.until_pulled("G", "T", 0, 0).await;
+
     // A level above the highest one counts as the highest.
     rig.admin
         .produce("T", 0, "second", "DELAY\u{1}9\u{2}")
@@ -112,6 +117,7 @@ async fn what_waits_is_delivered_after_a_restart_and_nothing_twice() {
         .await;
     let body = rig.admin.until_pulled("G", "T", 0, 1).await;
     assert_eq!(MessageRecordView::parse(&body).unwrap().body, b"second");
+
     eventually("both levels to be done", async || {
         rig.broker.state.schedule.progress() == [(1, 1, 1), (2, 1, 1)]
     })
@@ -209,6 +215,7 @@ async fn a_clock_that_is_set_holds_no_delayed_message() {
         .await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
+
     // By the new clock this message is due in a day, but it only has to wait for its delay.
     let began = Instant::now();
     rig.admin.produce("T", 0, "back", "DELAY\u{1}1\u{2}").await;
@@ -216,6 +223,7 @@ async fn a_clock_that_is_set_holds_no_delayed_message() {
     rig.admin.until_pulled("G", "T", 0, 0).await;
     // Timestamps are whole milliseconds.
     assert!(began.elapsed() >= Duration::from_millis(1_998));
+
     // Nothing wakes a thread that sleeps until then.
     rig.admin
         .produce("T", 0, "forward", "DELAY\u{1}2\u{2}")

@@ -279,6 +279,7 @@ async fn a_full_disk_refuses_sends_until_there_is_room_and_keeps_what_it_took() 
         send(&rig.admin, "before").await.code,
         response_code::SUCCESS
     );
+
     disk.write.store(ENOSPC, Ordering::SeqCst);
     let client = rig.client();
     let taken = tokio::spawn(async move { send(&client, "taken").await });
@@ -288,6 +289,7 @@ async fn a_full_disk_refuses_sends_until_there_is_room_and_keeps_what_it_took() 
     .await;
     let refused = send(&rig.admin, "refused").await;
     assert_eq!(refused.code, response_code::SERVICE_NOT_AVAILABLE);
+
     let remark = refused.remark.unwrap();
     assert!(
         remark.starts_with("service not available now: the disk is full: "),
@@ -304,6 +306,7 @@ async fn a_full_disk_refuses_sends_until_there_is_room_and_keeps_what_it_took() 
         !taken.is_finished(),
         "nothing is acknowledged that is not written"
     );
+
     disk.write.store(0, Ordering::SeqCst);
     assert_eq!(taken.await.unwrap().code, response_code::SUCCESS);
     eventually("there is room", async || {
@@ -311,6 +314,7 @@ async fn a_full_disk_refuses_sends_until_there_is_room_and_keeps_what_it_took() 
     })
     .await;
     assert_eq!(send(&rig.admin, "after").await.code, response_code::SUCCESS);
+
     let found = bodies(&rig.admin.pull("G", "T", 0, 0).await);
     assert_eq!(found, ["before", "taken", "after"]);
     rig.stop().await;
@@ -334,6 +338,7 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
         .start()
         .await;
     assert_eq!(send(&rig.admin, "first").await.code, response_code::SUCCESS);
+
     disk.sync.store(STALL, Ordering::SeqCst);
     let responses = Arc::new((AtomicUsize::new(0), AtomicUsize::new(0)));
     let mut sends = tokio::task::JoinSet::new();
@@ -355,8 +360,10 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
             }
         });
     };
+
     let known =
         || rig.broker.state.pending_send_acks.waiting() + responses.1.load(Ordering::SeqCst);
+
     // One connection sends until it is refused. The next connection is accepted, because this limit
     // is per connection.
     for connection in 0..3 {
@@ -375,6 +382,7 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
             "{held}"
         );
     }
+
     // All connections together reach the common limit.
     let refused = responses.1.load(Ordering::SeqCst);
     while responses.1.load(Ordering::SeqCst) == refused {
@@ -384,6 +392,7 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
         eventually("it waits or is refused", async || known() > before).await;
         clients.push(client);
     }
+
     let held = usize::try_from(rig.broker.state.pending_send_acks.bytes_in_flight()).unwrap();
     assert!((IN_ALL..IN_ALL + 2 * BODY).contains(&held), "{held}");
     let waiting = rig.broker.state.pending_send_acks.waiting();
@@ -397,6 +406,7 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
         "who was not refused is stored"
     );
     assert_eq!(rig.broker.state.pending_send_acks.bytes_in_flight(), 0);
+
     let again = clients[0].send(message_of(vec![b'x'; BODY])).await;
     assert_eq!(
         again.code,
@@ -416,6 +426,7 @@ async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
         let sent = rig.admin.send(message_of(vec![b'o'; 16 << 10])).await;
         assert_eq!(sent.code, response_code::SUCCESS, "{:?}", sent.remark);
     }
+
     // All threads that read from disk hang.
     let (release, held) = std::sync::mpsc::channel::<()>();
     let held = Arc::new(runtime::sync::Mutex::new(held));
@@ -435,6 +446,7 @@ async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
     for _ in 0..64 {
         assert!(rig.broker.state.pools.cold_reads.run(taken()));
     }
+
     eventually("the readers hang", async || {
         hanging.load(Ordering::SeqCst) > 0
     })
@@ -446,6 +458,7 @@ async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
     }
     let began = Instant::now();
     let hot = rig.client();
+
     for n in 0..200i64 {
         let offset = OLD as i64 + n;
         let sent = send(&hot, "hot").await;
@@ -453,12 +466,14 @@ async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
         let pulled = hot.pull("Hot", "T", 0, offset).await;
         assert_eq!(bodies(&pulled), ["hot"]);
     }
+
     println!("200 hot messages there and back in {:?}", began.elapsed());
     assert_eq!(
         cold.try_join_next().map(|_| ()),
         None,
         "the cold readers still wait"
     );
+
     drop(release);
     while let Some(response) = cold.join_next().await {
         let response = response.unwrap();
@@ -470,6 +485,7 @@ async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
         );
         assert!(!response.body.is_empty());
     }
+
     rig.stop().await;
 }
 
@@ -478,6 +494,7 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
     const MESSAGES: usize = 100;
     const HOUR: Duration = Duration::from_secs(3600);
     let directory = tempfile::tempdir().unwrap();
+
     // Half a day from now, so that it does not happen during the test.
     let delete_when = (u32::from(SystemClock.local_hour()) + 100 + 12) % 24;
     let rig = TestBroker::builder()
@@ -495,12 +512,14 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
         let sent = rig.admin.send(message_of(vec![n as u8; 64 << 10])).await;
         assert_eq!(sent.code, response_code::SUCCESS, "{:?}", sent.remark);
     }
+
     let queue = [("topic", "T"), ("queueId", "0")];
     let min = || async {
         let response = rig.admin.ok(code::GET_MIN_OFFSET, &queue).await;
         response.ext("offset").unwrap().parse::<i64>().unwrap()
     };
     assert_eq!(min().await, 0);
+
     let earliest = rig.admin.ok(code::GET_EARLIEST_MSG_STORETIME, &queue).await;
     assert!(
         rig.broker
@@ -508,6 +527,7 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
             .store
             .wait_flushed(rig.broker.state.store.written_offset(), TIMEOUT)
     );
+
     rig.admin.ok(code::DELETE_EXPIRED_COMMITLOG, &[]).await;
     let first = eventually("the minimum offset moves", async || {
         Some(min().await).filter(|first| *first >= MESSAGES as i64 / 2)
@@ -518,11 +538,13 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
         (moved.code, moved.remark.as_deref()),
         (response_code::PULL_OFFSET_MOVED, Some("OFFSET_TOO_SMALL"))
     );
+
     let next: i64 = moved.ext("nextBeginOffset").unwrap().parse().unwrap();
     assert_eq!(moved.ext("minOffset"), moved.ext("nextBeginOffset"));
     assert!(next >= first);
     let there = rig.admin.pull("G", "T", 0, next).await;
     assert_eq!(there.code, response_code::SUCCESS, "{:?}", there.remark);
+
     let record = message::records(&there.body).next().unwrap().unwrap();
     assert_eq!((record.queue_offset, record.body[0]), (next, next as u8));
     assert_ne!(
@@ -532,6 +554,7 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
             .ext("timestamp"),
         earliest.ext("timestamp")
     );
+
     // A search by time finds nothing older than the remaining messages.
     let fields = [("topic", "T"), ("queueId", "0"), ("timestamp", "0")];
     let oldest = rig
@@ -539,6 +562,7 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
         .ok(code::SEARCH_OFFSET_BY_TIMESTAMP, &fields)
         .await;
     assert_eq!(oldest.ext("offset").unwrap().parse::<i64>().unwrap(), next);
+
     // The same after a restart.
     let rig = TestBroker::builder()
         .directory(rig.stop().await)
@@ -578,6 +602,7 @@ async fn beyond_the_bound_of_long_polls_a_pull_is_answered_at_once() {
         async move { client.call(code::PULL_MESSAGE, &fields).await }
     };
     let waiting = [tokio::spawn(poll()), tokio::spawn(poll())];
+
     eventually("two wait", async || {
         rig.broker.state.suspended_polls.len() == 2
     })

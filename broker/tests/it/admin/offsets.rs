@@ -22,6 +22,7 @@ async fn a_new_group_starts_where_nothing_is_skipped() {
             .ext("offset"),
         Some("0")
     );
+
     rig.admin.produce("T", 0, "x", "").await;
     assert_eq!(
         rig.admin
@@ -30,6 +31,7 @@ async fn a_new_group_starts_where_nothing_is_skipped() {
             .ext("offset"),
         Some("0")
     );
+
     let mut strict = QUEUE.to_vec();
     strict.push(("setZeroIfNotFound", "false"));
     assert_eq!(
@@ -210,6 +212,7 @@ async fn a_group_can_be_forbidden_to_read_a_topic() {
     let heartbeat = r#"{"clientID":"c","consumerDataSet":[{"groupName":"G","subscriptionDataSet":[{"topic":"T","subString":"*"}]}]}"#;
     let heartbeat = RemotingCommand::request(code::HEART_BEAT).with_body(heartbeat);
     assert_eq!(rig.admin.send(heartbeat).await.code, response_code::SUCCESS);
+
     let pull = async || {
         let pull = harness::pull_request("G", "T", 0, 0, "", 0).with_ext("sysFlag", "0");
         rig.admin.send(pull).await
@@ -230,6 +233,7 @@ async fn a_group_can_be_forbidden_to_read_a_topic() {
     for topic in ["T", "U"] {
         assert!(!readable(topic, &[("readable", "false")]).await);
     }
+
     let refused = pull().await;
     assert_eq!(refused.code, response_code::NO_PERMISSION);
     assert_eq!(refused.ext("forbiddenType"), Some("5"));
@@ -353,6 +357,7 @@ async fn the_older_reset_goes_through_the_members() {
         (unknown.code, unknown.remark.as_deref()),
         (1, Some("THe consumer group <G> not exist"))
     );
+
     rig.admin.create_group("G").await;
     let commit = [
         ("consumerGroup", "G"),
@@ -370,6 +375,7 @@ async fn the_older_reset_goes_through_the_members() {
         (offline.code, offline.remark.as_deref()),
         (206, Some(remark))
     );
+
     let member = rig.client();
     member.heartbeat(&consumer("c1", "G", &["T"])).await;
     rig.admin
@@ -402,6 +408,7 @@ async fn offsets_by_time_and_limits_of_a_queue() {
             .ext("timestamp"),
         Some("-1")
     );
+
     rig.admin.produce("T", 0, "a", "").await;
     rig.admin.produce("T", 0, "b", "").await;
     assert_eq!(
@@ -411,6 +418,7 @@ async fn offsets_by_time_and_limits_of_a_queue() {
             .ext("offset"),
         Some("0")
     );
+
     let far = "4102444800000";
     assert_eq!(
         rig.admin
@@ -419,6 +427,7 @@ async fn offsets_by_time_and_limits_of_a_queue() {
             .ext("offset"),
         Some("2")
     );
+
     let mut upper = at("timestamp", far).to_vec();
     upper.push(("boundaryType", "upper"));
     assert_eq!(
@@ -442,6 +451,7 @@ async fn offsets_by_time_and_limits_of_a_queue() {
             .ext("offset"),
         Some("0")
     );
+
     let earliest: i64 = rig
         .admin
         .ok(code::GET_EARLIEST_MSG_STORETIME, &at("x", ""))

@@ -43,6 +43,7 @@ async fn messages_are_found_by_tag_or_key_page_by_page() {
         // It has the same hash.
         client.produce("T", 0, "other", "TAGS\u{1}BB\u{2}").await;
     }
+
     for (kind, key) in [("T", "Aa"), ("K", "k")] {
         let mut last = String::new();
         for expected in [&["7", "6", "5"][..], &["4", "3", "2"], &["1", "0"], &[]] {
@@ -60,6 +61,7 @@ async fn messages_are_found_by_tag_or_key_page_by_page() {
                 .is_empty()
         );
     }
+
     assert!(page(client, "K", "Aa", "").await.0.is_empty());
     let before = [
         ("topic", "T"),

@@ -79,11 +79,13 @@ async fn a_message_arrives_when_its_time_has_come_and_not_before() {
     ] {
         rig.admin.produce("T", 1, body, &properties).await;
     }
+
     // What is past comes at once, and a delay level outweighs a time.
     rig.admin
         .produce("T", 0, "past", "TIMER_DELIVER_MS\u{1}5\u{2}")
         .await;
     assert_eq!(bodies(&rig, "T", 0).await, ["past"]);
+
     rig.admin
         .produce(
             "T",
@@ -92,6 +94,7 @@ async fn a_message_arrives_when_its_time_has_come_and_not_before() {
             &format!("DELAY\u{1}1\u{2}{}", seconds(7200)),
         )
         .await;
+
     eventually("the message with a level", async || {
         delivered(&rig, "T", 0) == 2
     })
@@ -104,6 +107,7 @@ async fn a_message_arrives_when_its_time_has_come_and_not_before() {
         clock.set_forward(HOUR + Duration::from_secs(2));
         eventually(body, async || delivered(&rig, "T", 1) == n as i64 + 1).await;
     }
+
     assert_eq!(bodies(&rig, "T", 1).await, ["ms", "at", "sec"]);
     let response = rig.admin.pull("G", "T", 1, 1).await;
     let record = MessageRecordView::parse(&response.body).unwrap();
@@ -112,11 +116,13 @@ async fn a_message_arrives_when_its_time_has_come_and_not_before() {
         "{} < {at}",
         record.store_timestamp
     );
+
     let has = |name| property(&record, name);
     assert_eq!(has("REAL_TOPIC").as_deref(), Some("T"));
     assert_eq!(has("KEYS").as_deref(), Some("k"));
     assert_eq!(has("TIMER_DELIVER_MS"), Some(at.to_string()));
     assert!(has("TIMER_DEQUEUE_MS").unwrap().parse::<i64>().unwrap() >= at);
+
     let metrics = rig.admin.ok_json(code::GET_TIMER_METRICS, &[]).await;
     assert!(metrics["timingCount"]["T"].is_null(), "{metrics}");
     rig.stop().await;
@@ -141,6 +147,7 @@ async fn times_that_cannot_be_kept_are_refused() {
             response.remark
         );
     }
+
     let to_wheel = send_request(store::TIMER_TOPIC, 0, 1, "", b"x");
     assert_eq!(rig.admin.send(to_wheel).await.code, 16);
     rig.stop().await;
@@ -175,6 +182,7 @@ async fn a_recalled_message_never_comes_and_the_others_do() {
             .await;
         handles.push(response.ext("recallHandle").unwrap().to_owned());
     }
+
     let fields = |topic, handle| {
         [
             ("producerGroup", "P"),
@@ -190,6 +198,7 @@ async fn a_recalled_message_never_comes_and_the_others_do() {
         (response.code, response.ext("msgId").map(str::to_owned))
     };
     assert_eq!(recall("T", &handles[1]).await, (16, None), "switched off");
+
     rig.broker
         .state
         .update_config(|config| config.recall_message_enable = true);
@@ -197,6 +206,7 @@ async fn a_recalled_message_never_comes_and_the_others_do() {
     assert_eq!(recall("TBW102", &handles[1]).await, (604, None));
     assert_eq!(recall("T", "no handle").await, (604, None));
     assert_eq!(recall("T", &handles[1]).await, (0, Some("u1".to_owned())));
+
     clock.set_forward(HOUR + Duration::from_secs(2));
     eventually("the others", async || delivered(&rig, "T", 0) == 2).await;
     assert_eq!(bodies(&rig, "T", 0).await, ["0", "2"]);
@@ -219,6 +229,7 @@ async fn no_message_is_missed_while_others_arrive() {
             }
         });
     }
+
     senders.join_all().await;
     indexed(&rig).await;
     let metrics = rig.admin.ok_json(code::GET_TIMER_METRICS, &[]).await;
@@ -262,12 +273,14 @@ async fn a_restart_and_a_kill_lose_nothing_and_deliver_nothing_twice() {
         let properties = format!("TIMER_DELIVER_MS\u{1}{at}\u{2}");
         rig.admin.produce("T", 0, &n.to_string(), &properties).await;
     }
+
     clock.set_forward(Duration::from_secs(63));
     done_until(&rig, now + 60_000).await;
     assert_eq!(delivered(&rig, "T", 0), 100);
     let killed = as_killed(&rig);
     let stopped = rig.stop().await;
     let all: Vec<String> = (0..200).map(|n| n.to_string()).collect();
+
     for directory in [killed, stopped] {
         let rig = TestBroker::builder()
             .directory(directory)
@@ -296,6 +309,7 @@ async fn a_clock_that_was_ahead_lets_no_message_come_early() {
     rig.admin.produce("T", 1, "witness", &seconds(1)).await;
     eventually("a message behind it", async || delivered(&rig, "T", 1) == 1).await;
     assert_eq!(bodies(&rig, "T", 0).await, ["first"]);
+
     clock.set_forward(HOUR + Duration::from_secs(2));
     eventually("the second", async || delivered(&rig, "T", 0) == 2).await;
     let directory = rig.stop().await;
@@ -322,11 +336,13 @@ async fn a_log_file_goes_when_what_waits_in_it_is_copied() {
         .await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
+
     for n in 0..5 {
         rig.admin
             .produce("T", 0, &n.to_string(), &seconds(7200))
             .await;
     }
+
     let filler = "x".repeat(20_000);
     for _ in 0..8 {
         rig.admin.produce("other", 0, &filler, "").await;
@@ -343,6 +359,7 @@ async fn a_log_file_goes_when_what_waits_in_it_is_copied() {
     clock.set_forward(3 * HOUR);
     eventually("what waited", async || delivered(&rig, "T", 0) == 5).await;
     indexed(&rig).await;
+
     assert_eq!(bodies(&rig, "T", 0).await, ["0", "1", "2", "3", "4"]);
     rig.stop().await;
 }

@@ -36,6 +36,7 @@ async fn topics_of_clients_in_unit_mode_are_marked() {
         let sent = send_request(topic, 0, 1, "", b"x").with_ext("k", "true");
         assert_eq!(rig.admin.send(sent).await.code, response_code::SUCCESS);
     }
+
     let topics = rig.broker.state.metadata.topics.table();
     for (topic, flag) in [
         ("T", UNIT),
@@ -45,6 +46,7 @@ async fn topics_of_clients_in_unit_mode_are_marked() {
         let config = &topics.get(topic).unwrap().config;
         assert_eq!(config.topic_sys_flag, flag, "{topic}");
     }
+
     rig.stop().await;
 }
 
@@ -113,12 +115,14 @@ async fn bad_and_system_topics_are_refused_with_the_recorded_remark() {
     for topic in ["", "bad name", "TBW102", "rmq_sys_anything"] {
         assert_eq!(rig.admin.send(update(topic)).await.code, 29, "{topic}");
     }
+
     let refused = rig
         .admin
         .send(update("T").with_ext("attributes", "+message.type=WRONG"))
         .await;
     let remark = "value is not in set: [UNSPECIFIED, TRANSACTION, FIFO, MIXED, DELAY, NORMAL]";
     assert_eq!((refused.code, refused.remark.as_deref()), (1, Some(remark)));
+
     for topic in ["", "TBW102"] {
         assert_eq!(
             rig.admin
@@ -129,6 +133,7 @@ async fn bad_and_system_topics_are_refused_with_the_recorded_remark() {
             "{topic}"
         );
     }
+
     rig.stop().await;
 }
 
@@ -195,6 +200,7 @@ async fn lists_of_topics_are_taken_whole_or_not_at_all() {
             .await["topicName"],
         "L2"
     );
+
     let system = rig
         .admin
         .ok_json(code::GET_SYSTEM_TOPIC_LIST_FROM_BROKER, &[])
@@ -212,6 +218,7 @@ async fn lists_of_topics_are_taken_whole_or_not_at_all() {
             "{topic} in {system:?}"
         );
     }
+
     rig.stop().await;
 }
 
@@ -387,6 +394,7 @@ async fn topics_and_groups_are_deleted_in_lists() {
         admin.create_group(name).await;
         metadata.offsets.commit(name, "C", 0, 0);
     }
+
     let topics = || ["A", "B", "C"].map(|name| metadata.topics.get(name).is_some());
     for (list, expected) in [
         (r#"["A","TBW102"]"#, [true; 3]),
@@ -398,6 +406,7 @@ async fn topics_and_groups_are_deleted_in_lists() {
             .await;
         assert_eq!((response.code == 0, topics()), (!expected[0], expected));
     }
+
     let groups = r#"{"cleanOffset":true,"groupNameList":["A","B"]}"#;
     let response = admin
         .with_body(code::DELETE_SUBSCRIPTION_GROUP_LIST, groups)

@@ -302,6 +302,7 @@ async fn every_producer_of_the_group_is_asked_in_its_turn() {
     for body in ["x", "y"] {
         prepare(&rig.admin, body, "").await;
     }
+
     for client in &clients {
         eventually("both questions", async || {
             let requests = client.asked(code::CHECK_TRANSACTION_STATE);
@@ -314,6 +315,7 @@ async fn every_producer_of_the_group_is_asked_in_its_turn() {
         })
         .await;
     }
+
     rig.stop().await;
 }
 
@@ -330,6 +332,7 @@ async fn open_half_messages_are_decided_after_a_restart() {
         .config(often)
         .start()
         .await;
+
     // The producer commits without noticing the restart.
     end_transaction(&rig.admin, &late, COMMIT).await;
     assert_eq!(body_at(&rig.admin, "T", 0).await, "late");
@@ -339,6 +342,7 @@ async fn open_half_messages_are_decided_after_a_restart() {
         .await;
     let request = &rig.admin.asked(code::CHECK_TRANSACTION_STATE)[0];
     assert_eq!(request.ext("transactionId"), Some("Uasked"));
+
     end_transaction(&rig.admin, &HalfMessageRef::of_question(request), COMMIT).await;
     assert_eq!(body_at(&rig.admin, "T", 1).await, "asked");
     assert_eq!(max_offset(&rig.admin, "T").await, 2);
@@ -404,6 +408,7 @@ async fn a_half_message_with_an_immunity_of_its_own_holds_up_no_other() {
     .await;
     prepare(admin, "other", "").await;
     admin.until_asked(code::CHECK_TRANSACTION_STATE, 3).await;
+
     let asked = |id: &str| {
         let requests = admin.asked(code::CHECK_TRANSACTION_STATE);
         requests
@@ -411,6 +416,7 @@ async fn a_half_message_with_an_immunity_of_its_own_holds_up_no_other() {
             .any(|request| request.ext("msgId") == Some(id))
     };
     assert!(!asked("Uimmune"));
+
     clock.set_forward(HOUR);
     eventually("its time is over", async || asked("Uimmune")).await;
     rig.stop().await;
@@ -483,6 +489,7 @@ async fn a_slave_that_becomes_the_master_goes_on_with_them() {
 async fn take_over(name: &str) {
     let (directory, _) = unpack(name);
     let root = directory.path().join(name).display().to_string();
+
     // The store was written at this time. With a later time, the half message would be too old.
     const WRITTEN_MS: i64 = 1_795_223_900_000;
     let clock = Arc::new(AdjustableClock::default());
@@ -500,12 +507,14 @@ async fn take_over(name: &str) {
     let admin = &rig.admin;
     admin.heartbeat(&producer("p", "store-txproducer")).await;
     admin.until_asked(code::CHECK_TRANSACTION_STATE, 2).await;
+
     let requests = admin.asked(code::CHECK_TRANSACTION_STATE);
     for request in &requests {
         let record = MessageRecordView::parse(&request.body).unwrap();
         assert_eq!(property(&record, "no").as_deref(), Some("302"), "{name}");
         assert_eq!((record.topic, record.flag), (&b"store-small"[..], 302));
     }
+
     let half = HalfMessageRef::of_question(&requests[1]);
     let fields = [
         ("producerGroup", "store-txproducer"),
@@ -519,6 +528,7 @@ async fn take_over(name: &str) {
         .queue_id;
     let end = || rig.broker.state.store.max_offset("store-small", queue_id);
     let before = end();
+
     admin.ok(code::END_TRANSACTION, &fields).await;
     assert_eq!(end(), before + 1, "{name}");
     rig.stop().await;

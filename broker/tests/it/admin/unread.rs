@@ -163,6 +163,7 @@ async fn statistics_metrics_and_the_operator_agree_on_what_a_group_reads() {
         Commit,
         Pull,
     }
+
     use Step::{Broadcast, Commit, Heartbeat, Leave, Pull};
     let none: &[&str] = &[];
     let own: &[&str] = &["T"];
@@ -224,6 +225,7 @@ async fn statistics_metrics_and_the_operator_agree_on_what_a_group_reads() {
             0,
         ),
     ];
+
     let rig = ten_messages().await;
     let mut wrong = Vec::new();
     for (group, steps, expected) in cases {
@@ -250,6 +252,7 @@ async fn statistics_metrics_and_the_operator_agree_on_what_a_group_reads() {
                 Pull => drop(members[0].1.until_pulled(group, "T", 0, 3).await),
             }
         }
+
         let found = lags(&rig, group).await;
         if found != [expected; 4] {
             wrong.push(format!("{group}: {found:?}"));
@@ -258,6 +261,7 @@ async fn statistics_metrics_and_the_operator_agree_on_what_a_group_reads() {
             wrong.push(format!("{group}: not listed"));
         }
     }
+
     assert!(wrong.is_empty(), "{wrong:?}");
     rig.stop().await;
 }
@@ -332,6 +336,7 @@ async fn a_queue_that_takes_no_more_messages_still_has_its_lag() {
         ("commitOffset", "0"),
     ];
     rig.admin.ok(code::UPDATE_CONSUMER_OFFSET, &fields).await;
+
     let fields = [
         ("topic", "T"),
         ("readQueueNums", "2"),
@@ -341,6 +346,7 @@ async fn a_queue_that_takes_no_more_messages_still_has_its_lag() {
     ];
     rig.admin.ok(code::UPDATE_AND_CREATE_TOPIC, &fields).await;
     assert_eq!(lags(&rig, "G").await, [8; 4]);
+
     let fields = [("topic", "T"), ("group", "G")];
     let spans = rig
         .admin

@@ -28,6 +28,7 @@ async fn group(directories: &[tempfile::TempDir; 2]) -> [Arc<Broker>; 2] {
         };
         members.push(spawn_broker(config).await);
     }
+
     eventually("a master, and users", async || {
         let has_users = |b: &Arc<Broker>| b.state.metadata.users.find("somebody").is_some();
         members[0].state.node.is_master() && members.iter().all(has_users)
@@ -148,6 +149,7 @@ async fn a_small_send_that_waits_for_the_master_needs_memory() {
         body: "body".into(),
         ..Message::default()
     };
+
     let send = async || {
         let messages = vec![message.clone()];
         let response: SendMessageResponse = client
@@ -157,6 +159,7 @@ async fn a_small_send_that_waits_for_the_master_needs_memory() {
     };
     let others = pool.charge(pool.limit());
     assert_eq!(send().await, code::TOO_MANY_REQUESTS);
+
     drop(others);
     assert_eq!(send().await, code::OK);
     follower.shutdown().await;

@@ -38,6 +38,7 @@ async fn each_listener_has_its_own_tls_mode() {
                     requires_tls,
                 }
             });
+
         let port = free_port();
         let grpc_port = free_port();
         let broker = start_broker(BrokerConfig {
@@ -48,6 +49,7 @@ async fn each_listener_has_its_own_tls_mode() {
             ..small_config(&directory.path().join("store"))
         })
         .await;
+
         let served = serves_plain_clients(port, grpc_port).await;
         assert_eq!(served, [!is_enforcing; 3], "{mode}");
         for listener in listeners {
@@ -55,6 +57,7 @@ async fn each_listener_has_its_own_tls_mode() {
             let refuses = listener.requires_tls.unwrap_or(is_enforcing);
             assert_eq!(served, [!refuses; 3], "{mode}: {listener}");
         }
+
         broker.shutdown().await;
     }
 }

@@ -108,6 +108,7 @@ async fn consume_and_take_over(port: u16) {
     assert_eq!(subscription.lite_subscription_quota, Some(2_000));
     assert_eq!(subscription.max_lite_topic_size, Some(64));
     assert_eq!(subscribe(&client, "L", "a").await, Status::ok());
+
     let got = receive(&client, "L", "chat").await;
     let system = got[0].system_properties.as_ref().unwrap();
     assert_eq!((got.len(), &*got[0].body), (2, &b"a1"[..]));
@@ -122,17 +123,20 @@ async fn consume_and_take_over(port: u16) {
         got[0].user_properties
     );
     assert_eq!(acknowledge(&client, &got[0]).await, code::OK);
+
     let mut last = got[1].clone();
     for (suspend, expected) in [(true, 1), (true, 1), (false, 2)] {
         put_off(&client, "L", &last, suspend).await;
         last = receive(&client, "L", "chat").await.remove(0);
         assert_eq!((&*last.body, attempt(&last)), (&b"a2"[..], expected));
     }
+
     // The client repeats it if it got no response.
     for _ in 0..2 {
         assert_eq!(acknowledge(&client, &last).await, code::OK);
     }
     assert_eq!(subscribe(&client, "L", "b").await, Status::ok());
+
     let other = GrpcTestClient::connect(port, "other").await;
     assert_eq!(subscribe(&other, "L", "b").await, Status::ok());
     let command = commands.message().await.unwrap().unwrap();
@@ -254,6 +258,7 @@ async fn consume_at_a_follower() -> bool {
         };
         members.push(harness::spawn_broker(config).await);
     }
+
     let master = &members[0].state;
     let follower = &members[1].state;
     create_parent_and_group(&RecordingClient::of(&members[0])).await;
@@ -272,6 +277,7 @@ async fn consume_at_a_follower() -> bool {
         consumer.is_finished() || roles() != before
     });
     tasks.run_until(end).await;
+
     let is_undisturbed = roles() == before;
     if is_undisturbed {
         consumer.await.unwrap();
@@ -283,6 +289,7 @@ async fn consume_at_a_follower() -> bool {
     } else {
         consumer.abort();
     }
+
     for member in members.iter().rev() {
         member.shutdown().await;
     }

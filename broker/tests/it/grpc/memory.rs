@@ -24,6 +24,7 @@ async fn a_receive_that_waits_counts_with_its_request() {
         attempt_id: Some("a".repeat(BYTES)),
         ..poll("G", "T")
     };
+
     for request in [poll_for_tags("T", &many_tags("wanted")), with_attempt] {
         let others = pool.charge(pool.limit());
         let refused = client.receive(request.clone()).await;
@@ -41,6 +42,7 @@ async fn a_receive_that_waits_counts_with_its_request() {
         assert_eq!(received.unwrap().len(), 1);
         eventually("all is freed", async || pool.used() == 0).await;
     }
+
     rig.stop().await;
 }
 

@@ -196,6 +196,7 @@ async fn retries_and_dead_letters_stay_in_their_namespace() {
         let nothing = client.call(pop()).await;
         assert_eq!(nothing.code, response_code::POLLING_TIMEOUT);
     }
+
     broker.shutdown().await;
 }
 
@@ -211,11 +212,13 @@ async fn only_a_producer_of_the_same_namespace_is_asked_for_a_transaction() {
     prod.ok(half).await;
     let check = request_code::CHECK_TRANSACTION_STATE;
     prod.1.until_asked(check, 4).await;
+
     assert_eq!(test.1.asked(check), []);
     let asked = prod.1.asked(check).pop().unwrap();
     assert_eq!(contents(&asked), ["T half"]);
     let record = MessageRecordView::parse(&asked.body).unwrap();
     assert_eq!(record.property(property::PGROUP), Some(&b"producers"[..]));
+
     let commit = || {
         let mut end = request(
             request_code::END_TRANSACTION,
@@ -225,6 +228,7 @@ async fn only_a_producer_of_the_same_namespace_is_asked_for_a_transaction() {
         end
     };
     assert!(!test.call(commit()).await.is_success());
+
     prod.ok(commit()).await;
     assert_eq!(contents(&prod.ok(pull("T")).await), ["T half"]);
     broker.shutdown().await;
@@ -293,6 +297,7 @@ async fn both_protocols_meet_in_a_namespace() {
         let got = client.receive(poll("G", "T")).await.unwrap();
         assert_eq!(client.acknowledge("G", "T", &got[0]).await, code::OK);
     }
+
     broker.shutdown().await;
 }
 
@@ -305,6 +310,7 @@ async fn light_queues_have_the_names_of_the_client() {
         ..separating(small_config(directory.path()))
     })
     .await;
+
     for client in NamespacedClient::of(&broker) {
         client.create_topic().await;
         let queues = "INNER_MULTI_DISPATCH\u{1}%LMQ%inbox\u{2}";
@@ -316,6 +322,7 @@ async fn light_queues_have_the_names_of_the_client() {
         let got = consumer.receive(poll("G", "T")).await.unwrap();
         assert_eq!(got[0].user_properties["INNER_MULTI_DISPATCH"], "%LMQ%inbox");
     }
+
     broker.shutdown().await;
 }
 
@@ -384,6 +391,7 @@ async fn a_follower_forwards_requests_in_their_namespace() {
     };
     let master = member("n0").await;
     let follower = member("n1").await;
+
     eventually("a master", async || master.state.node.is_master()).await;
     for client in NamespacedClient::of(&follower) {
         client.create_topic().await;
@@ -393,6 +401,7 @@ async fn a_follower_forwards_requests_in_their_namespace() {
         let topic = format!("{}%T", client.0);
         assert_eq!(master.state.store.max_offset(&topic, 0), 1);
     }
+
     follower.shutdown().await;
     master.shutdown().await;
 }
@@ -469,6 +478,7 @@ async fn without_the_key_namespaces_share_their_topics_and_get_one_warning_each(
         .kill_on_drop(true)
         .spawn()
         .unwrap();
+
     let log = || std::fs::read_to_string(home.path().join("log")).unwrap();
     eventually("the start", async || log().contains("boot success")).await;
     for (namespace, offset) in [("test", "0"), ("test", "1"), ("prod", "2")] {
@@ -476,6 +486,7 @@ async fn without_the_key_namespaces_share_their_topics_and_get_one_warning_each(
         let sent = client.send(within(namespace, send("x"))).await;
         assert_eq!(sent.ext("queueOffset"), Some(offset), "{sent:?}");
     }
+
     for (namespace, offset) in [("test", 3), ("grpc", 4)] {
         let client = GrpcTestClient {
             namespace,
@@ -484,6 +495,7 @@ async fn without_the_key_namespaces_share_their_topics_and_get_one_warning_each(
         let sent = client.send("T", "x", SystemProperties::default()).await;
         assert_eq!(sent.offset, offset);
     }
+
     let warnings = |name: &str| log().matches(&format!("the namespace {name:?}")).count();
     eventually("the last warning", async || warnings("grpc") > 0).await;
     assert_eq!(["test", "prod", "grpc"].map(warnings), [1; 3], "{}", log());

@@ -61,6 +61,7 @@ impl BrokerGroups {
         let port = config.grpc_server_port;
         let broker = start_broker(config).await;
         let admin = self.admin();
+
         eventually("the registration", async || {
             admin
                 .masters(None)
@@ -466,12 +467,14 @@ async fn beyond_the_limit_of_links_clients_share_one() {
     groups.update_topic("a", 3, FIFO).await;
     let expected = spread(&[("a", 3), ("b", 5)]);
     groups.assert_placed("a", &expected).await;
+
     let of_b = |(_, place): &(String, &Result<QueuePlace, i32>)| place.unwrap().0 == "b";
     let (key, _) = keys().zip(&expected).find(of_b).unwrap();
     let first = &groups.brokers["a"].0.state;
     let owner = &groups.brokers["b"].0.state;
     let before = owner.node.open_connections();
     let mut clients = Vec::new();
+
     for id in ["1", "2", "3", "4", "5", "6", "7", "8", "9"] {
         let client = GrpcTestClient::connect(first.node.config().grpc_server_port, id).await;
         let client = client.signed_as("somebody");
@@ -479,6 +482,7 @@ async fn beyond_the_limit_of_links_clients_share_one() {
         assert_eq!(sent.status.unwrap().code, code::OK);
         clients.push(client);
     }
+
     // Of four links, one was open already. The fifth is the shared one.
     assert_eq!(owner.node.open_connections(), before + 4);
     groups.stop().await;

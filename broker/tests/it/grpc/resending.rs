@@ -67,6 +67,7 @@ async fn start_message(admin: &RecordingClient, kind: &str, own: &str) -> String
     let send = send_request(kind, 0, 1, &own, b"x").with_ext("f", flag);
     let sent = admin.send(send).await;
     assert!(sent.is_success(), "{kind}: {:?}", sent.remark);
+
     let position = MessageId::parse(sent.ext("msgId").unwrap())
         .unwrap()
         .phy_offset;
@@ -74,6 +75,7 @@ async fn start_message(admin: &RecordingClient, kind: &str, own: &str) -> String
         position.to_string(),
         sent.ext("queueOffset").unwrap().to_owned(),
     ];
+
     if kind == "checked" {
         let question = eventually("a check", async || {
             let mut asked = admin
@@ -85,6 +87,7 @@ async fn start_message(admin: &RecordingClient, kind: &str, own: &str) -> String
         place = ["commitLogOffset", "tranStateTableOffset"]
             .map(|name| question.ext(name).unwrap().to_owned());
     }
+
     let [position, queue_offset] = place.each_ref().map(String::as_str);
     if is_half {
         let fields = [
@@ -95,12 +98,14 @@ async fn start_message(admin: &RecordingClient, kind: &str, own: &str) -> String
         ];
         admin.ok(request_code::END_TRANSACTION, &fields).await;
     }
+
     let send_back = async |level| {
         let fields = [("group", "G"), ("offset", position), ("delayLevel", level)];
         admin
             .ok(request_code::CONSUMER_SEND_MSG_BACK, &fields)
             .await;
     };
+
     match kind {
         "retried" => {
             send_back("1").await;
@@ -232,6 +237,7 @@ async fn whatever_a_consumer_receives_can_be_sent_on() {
                 fault(&refusal);
                 continue;
             }
+
             // A single message with a level waits again, as with Apache's broker.
             let waits = matches!(way, "single" | "flagged")
                 && properties.get("DELAY").is_some_and(|l| l != "0");
@@ -240,16 +246,19 @@ async fn whatever_a_consumer_receives_can_be_sent_on() {
                 continue;
             }
             let stored = properties_of(&admin.until_pulled("G", "next", 0, offset).await);
+
             for name in ["colour", "TAGS", "KEYS"] {
                 if stored.get(name) != properties.get(name) {
                     fault(&format!("{name} is lost"));
                 }
             }
+
             for name in BOOKKEEPING {
                 if stored.contains_key(name) && !(waits && name.starts_with("REAL_")) {
                     fault(&format!("{name} is kept"));
                 }
             }
+
             let is_delayed = stored.get("DELAY").is_some_and(|level| level != "0");
             for way in ["batch", "single"] {
                 if is_delayed && way == "single" {

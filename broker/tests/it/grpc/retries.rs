@@ -26,6 +26,7 @@ async fn each_client_gets_a_retry_policy_that_it_can_read() {
     let own = serde_json::json!({"type": "CUSTOMIZED", "customizedRetryPolicy": {"next": next}});
     let group = serde_json::json!({"groupName": "R", "retryMaxTimes": 2, "groupRetryPolicy": own});
     create_group(&rig, group).await;
+
     // A consumer could not put a message off for more than 12 hours.
     for (language, expected) in [
         ("JAVA", [500, 2_000, 43_200_000]),
@@ -38,6 +39,7 @@ async fn each_client_gets_a_retry_policy_that_it_can_read() {
         let times: Vec<i64> = next.iter().map(|time| time.millis()).collect();
         assert_eq!(times, expected, "{language}");
     }
+
     for (version, group, attempts, expected) in [
         ("1.0.8", "G", 17, (1_000_000, 1_800_000_000, 1.8)),
         ("1.0.8", "R", 3, (500_000, 2_000_000, 4.0)),
@@ -50,6 +52,7 @@ async fn each_client_gets_a_retry_policy_that_it_can_read() {
         let [initial, max] = [backoff.initial, backoff.max].map(|time| time.unwrap().millis());
         assert_eq!((initial, max, backoff.multiplier), expected, "{version}");
     }
+
     rig.stop().await;
 }
 
@@ -75,6 +78,7 @@ async fn only_the_ordered_push_consumer_of_go_gets_one_message_at_a_time() {
             auto_renew,
             ..poll(group, "F")
         };
+
         for size in expected {
             let batch = client.receive(request.clone()).await.unwrap();
             assert_eq!(batch.len(), *size, "{group}");
@@ -87,6 +91,7 @@ async fn only_the_ordered_push_consumer_of_go_gets_one_message_at_a_time() {
             }
         }
     }
+
     rig.stop().await;
 }
 
@@ -102,12 +107,14 @@ async fn a_message_of_a_light_queue_is_acknowledged_at_its_offset_there() {
     let rig = builder.clock(Arc::clone(&clock)).start().await;
     rig.admin.create_topic("T", 1).await;
     let named = format!("INNER_MULTI_DISPATCH\u{1}{QUEUE}\u{2}");
+
     for (body, properties) in [("0", ""), ("1", &named), ("2", &named)] {
         rig.admin.produce("T", 0, body, properties).await;
     }
     let client = GrpcTestClient::connect(port, "client").await;
     let first = client.receive(poll("G", QUEUE)).await.unwrap();
     assert_eq!(client.acknowledge("G", QUEUE, &first[0]).await, code::OK);
+
     let offsets = &rig.broker.state.metadata.offsets;
     assert_eq!(offsets.query("G", QUEUE, 0), Some(1));
     clock.set_forward(Duration::from_secs(31));

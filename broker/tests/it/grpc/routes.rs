@@ -15,6 +15,7 @@ async fn each_broker_is_named_with_its_own_port() {
         ..harness::broker_config(&cluster.name_server, directory.path())
     })
     .await;
+
     cluster.wait_until_registered("broker-b").await;
     for address in [
         cluster.broker_address(),
@@ -26,6 +27,7 @@ async fn each_broker_is_named_with_its_own_port() {
             .await
             .unwrap();
     }
+
     let expected = ports.map(|port| format!("127.0.0.1:{port}"));
     for port in ports {
         let client = GrpcTestClient::connect(port, "client").await;
@@ -38,6 +40,7 @@ async fn each_broker_is_named_with_its_own_port() {
         .await;
         assert_eq!(found, expected);
     }
+
     other.shutdown().await;
     cluster.stop().await;
 }
@@ -52,6 +55,7 @@ async fn a_broker_behind_a_published_port_can_name_the_endpoint_that_was_asked()
         })
         .await;
         rig.admin.create_topic("T", 1).await;
+
         let published = Some(Endpoints {
             scheme: scheme::DOMAIN_NAME,
             addresses: vec![
@@ -62,6 +66,7 @@ async fn a_broker_behind_a_published_port_can_name_the_endpoint_that_was_asked()
                 addresses
             ],
         });
+
         let client = GrpcTestClient::connect(port, "client").await;
         let topic = Some(Resource::named("T"));
         let request = QueryRouteRequest {
@@ -75,6 +80,7 @@ async fn a_broker_behind_a_published_port_can_name_the_endpoint_that_was_asked()
             endpoints: published.clone(),
         };
         let mut assigned: QueryAssignmentResponse = client.call("QueryAssignment", request).await;
+
         for queue in [
             route.message_queues.remove(0),
             assigned.assignments.remove(0).message_queue.unwrap(),
@@ -85,6 +91,7 @@ async fn a_broker_behind_a_published_port_can_name_the_endpoint_that_was_asked()
                 "{is_set} {addresses}"
             );
         }
+
         rig.stop().await;
     }
 }

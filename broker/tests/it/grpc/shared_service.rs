@@ -34,6 +34,7 @@ impl ApplicationMessage {
         };
         use message_type::{DELAY, FIFO, NORMAL, TRANSACTION};
         let kind = [NORMAL, FIFO, DELAY, TRANSACTION][number % 4];
+
         // Some are longer than a chunk of a response.
         let length = rng.choice([1, 100, 3_000, 70_000]).unwrap();
         Self {
@@ -72,6 +73,7 @@ impl ApplicationMessage {
             .call("SendMessage", SendMessageRequest { messages })
             .await;
         assert_eq!(sent.status, Some(Status::ok()));
+
         if self.kind == message_type::TRANSACTION {
             let request = EndTransactionRequest {
                 topic: Some(Resource::named(topic)),
@@ -98,6 +100,7 @@ impl ApplicationMessage {
             ("TRAN_MSG", is_half.then(|| "true".to_owned())),
             ("PGROUP", is_half.then(|| "producers".to_owned())),
         ];
+
         let mut text = Vec::new();
         for (name, value) in &self.user_properties {
             push_property(&mut text, name, value.as_bytes());
@@ -111,6 +114,7 @@ impl ApplicationMessage {
             .send(request.with_ext("g", self.born_ms.to_string()))
             .await;
         assert_eq!(sent.code, response_code::SUCCESS, "{:?}", sent.remark);
+
         if is_half {
             let position = MessageId::parse(sent.ext("msgId").unwrap())
                 .unwrap()
@@ -148,6 +152,7 @@ impl ApplicationMessage {
             !name.contains('_') && !["TAGS", "KEYS", "CLUSTER", "PGROUP"].contains(&name)
         };
         let all = properties(record.properties).map(|(name, value)| (text(name), text(value)));
+
         Self {
             id: own("UNIQ_KEY").unwrap(),
             body: record.body.to_vec(),
@@ -191,6 +196,7 @@ async fn generated_messages_arrive_the_same_whichever_protocols_send_and_receive
         let create = accounts::create(topic).with_ext("attributes", "+message.type=MIXED");
         assert!(rig.admin.send(create).await.is_success());
     }
+
     for message in &sent {
         message.send_with_grpc(&client, topics[0]).await;
         message.send_with_remoting(&rig, topics[1]).await;
@@ -207,6 +213,7 @@ async fn generated_messages_arrive_the_same_whichever_protocols_send_and_receive
             let got = client.receive(request).await.unwrap();
             with_grpc.extend(got.into_iter().map(ApplicationMessage::of_grpc));
         }
+
         while with_remoting.len() < MESSAGES {
             let fields = [
                 ("consumerGroup", "R"),
@@ -223,6 +230,7 @@ async fn generated_messages_arrive_the_same_whichever_protocols_send_and_receive
                 records(&got.body).map(|record| ApplicationMessage::of_record(record.unwrap())),
             );
         }
+
         for (protocol, mut got) in [("gRPC", with_grpc), ("remoting", with_remoting)] {
             got.sort();
             for (mut got, mut sent) in got.into_iter().zip(sent.clone()) {
@@ -236,6 +244,7 @@ async fn generated_messages_arrive_the_same_whichever_protocols_send_and_receive
             }
         }
     }
+
     rig.stop().await;
 }
 
@@ -279,6 +288,7 @@ async fn a_send_waits_for_the_slave_and_one_client_has_only_its_share_of_such_se
     rig.admin.create_topic("T", 1).await;
     let state = &rig.broker.state;
     state.update_config(|config| config.broker_role = BrokerRole::SyncMaster);
+
     // A slave that is in sync, and acknowledges nothing.
     let slave = SlaveReplica::new(([127, 0, 0, 1], 1).into(), 0, 0);
     state.replicas.add(Arc::new(slave));
@@ -287,6 +297,7 @@ async fn a_send_waits_for_the_slave_and_one_client_has_only_its_share_of_such_se
         .evaluate(0, &InSyncReplicaPolicy::new(&state.node.config()));
     let client = GrpcTestClient::connect(port, "client").await;
     let other = GrpcTestClient::connect(port, "other").await;
+
     // The body is also the message's id, so each send has 40 kB.
     let body = "a".repeat(20_000);
     let send = async |client: &GrpcTestClient| {
@@ -299,6 +310,7 @@ async fn a_send_waits_for_the_slave_and_one_client_has_only_its_share_of_such_se
         })
         .await
     };
+
     let codes = tokio::join!(send(&client), send(&client), async {
         waiting(2).await;
         assert_eq!(send(&client).await, code::TOO_MANY_REQUESTS);
@@ -330,6 +342,7 @@ async fn each_entry_of_an_acknowledgement_has_its_own_outcome_and_all_are_one_re
     let void = handles[3].replacen(' ', " 1", 1);
     handles.splice(3.., ["garbage".to_owned(), void]);
     handles.swap(1, 3);
+
     let entry = |receipt_handle| AckMessageEntry {
         receipt_handle,
         ..AckMessageEntry::default()
@@ -341,6 +354,7 @@ async fn each_entry_of_an_acknowledgement_has_its_own_outcome_and_all_are_one_re
     };
     let records = || rig.broker.state.store.max_offset(LEASE_TOPIC, 0);
     let before = records();
+
     // A repetition gets the same response, and changes nothing.
     for _ in 0..2 {
         let response: AckMessageResponse = client.call("AckMessage", request.clone()).await;
@@ -354,6 +368,7 @@ async fn each_entry_of_an_acknowledgement_has_its_own_outcome_and_all_are_one_re
         assert_eq!(codes.collect::<Vec<_>>(), [ok, invalid, ok, ok, invalid]);
         assert_eq!(records(), before + 1);
     }
+
     rig.stop().await;
 }
 
@@ -368,6 +383,7 @@ async fn the_messages_of_a_push_consumer_whose_connection_has_ended_go_to_anothe
         ..poll("G", "T")
     };
     assert_eq!(killed.receive(push).await.unwrap().len(), 1);
+
     let began = std::time::Instant::now();
     drop(killed);
     let clients = &rig.broker.state.clients;
@@ -375,6 +391,7 @@ async fn the_messages_of_a_push_consumer_whose_connection_has_ended_go_to_anothe
         clients.connections.is_empty()
     })
     .await;
+
     // An idle session ends after two minutes.
     assert!(began.elapsed() < Duration::from_secs(110));
     let other = GrpcTestClient::connect(port, "other").await;
@@ -422,11 +439,13 @@ async fn only_a_broker_may_name_a_principal_and_the_request_is_authorized_as_tha
             .to_string(),
         "10.1.2.3:4"
     );
+
     let said = peer.call(forwarded("other")).await.remark.unwrap();
     assert_eq!(
         said,
         "accessKey=somebody has no permission: PUB on the topic other"
     );
+
     let somebody = accounts::client(&broker, "somebody", "secret-1");
     let said = somebody.call(forwarded("own")).await.remark.unwrap();
     assert!(said.contains("only administrators"), "{said}");
@@ -443,6 +462,7 @@ async fn only_a_super_user_may_name_a_principal_also_if_the_request_needs_no_use
         ..with_accounts(directory.path(), PERMISSIONS)
     })
     .await;
+
     for (user, secret, expected) in [
         ("administrator", "secret-2", response_code::SUCCESS),
         ("administrator", "wrong", response_code::NO_PERMISSION),
@@ -457,6 +477,7 @@ async fn only_a_super_user_may_name_a_principal_also_if_the_request_needs_no_use
             response.remark
         );
     }
+
     broker.shutdown().await;
 }
 
@@ -471,6 +492,7 @@ async fn a_slave_forwards_an_acknowledgement_and_the_master_authorizes_its_user(
         broker_role: [BrokerRole::AsyncMaster, BrokerRole::Slave][at],
         ..with_accounts(directories[at].path(), accounts)
     };
+
     // Only the slave permits the group H.
     let more = PERMISSIONS.replace("G=SUB", "G=SUB, H=SUB");
     let configs = [config(0, PERMISSIONS), config(1, &more)];
@@ -481,6 +503,7 @@ async fn a_slave_forwards_an_acknowledgement_and_the_master_authorizes_its_user(
     let administrator = accounts::client(&master, "administrator", "secret-2");
     let send = || administrator.call(send_request("own", 0, 1, "", b"body"));
     eventually("the master takes sends", async || send().await.is_success()).await;
+
     // HMAC-SHA1 of the date with `secret-1`.
     let signed = "MQv2-HMAC-SHA1 Credential=somebody, SignedHeaders=x-mq-date-time, Signature=63706562701C078B8FB0404526A5E5AD2900167C";
     let connect = async |port| GrpcTestClient {
@@ -495,6 +518,7 @@ async fn a_slave_forwards_an_acknowledgement_and_the_master_authorizes_its_user(
         answered("H").await == code::FORBIDDEN
     })
     .await;
+
     let committed = || master.state.metadata.offsets.query("G", "own", 0);
     assert_eq!(committed(), Some(0));
     assert_eq!(answered("G").await, code::OK);

@@ -41,6 +41,7 @@ async fn failed_sign_ins_are_slowed_down_and_other_calls_of_the_connection_are_n
         assert!(codes.iter().all(|status| *status == code::UNAUTHORIZED));
         began.elapsed()
     };
+
     let signed = async {
         tokio::time::sleep(INTERVAL).await;
         assert_eq!(
@@ -65,6 +66,7 @@ async fn a_user_leaves_sessions_for_others() {
     let port = config.grpc_server_port;
     let broker = start_broker(config).await;
     let connection = GrpcTestClient::connect(port, "").await;
+
     for (id, user, expected) in [
         ("1", "somebody", code::OK),
         ("2", "somebody", code::OK),
@@ -76,5 +78,6 @@ async fn a_user_leaves_sessions_for_others() {
         let status = heartbeat(&beside(&connection, id, user)).await;
         assert_eq!(status, expected, "{id} of {user}");
     }
+
     broker.shutdown().await;
 }

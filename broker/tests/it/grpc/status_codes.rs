@@ -32,6 +32,7 @@ async fn refusals_have_the_codes_of_upstream() {
     rig.admin
         .ok(request_code::UPDATE_AND_CREATE_TOPIC, &fields)
         .await;
+
     let client = GrpcTestClient::connect(port, "client").await;
     let nameless = GrpcTestClient::connect(port, "").await;
     let named = |name: &str| Some(Resource::named(name));
@@ -46,6 +47,7 @@ async fn refusals_have_the_codes_of_upstream() {
         )
         .await
     };
+
     let assignment = async |group: &str, topic: &str| {
         code_of(
             &client,
@@ -58,6 +60,7 @@ async fn refusals_have_the_codes_of_upstream() {
         )
         .await
     };
+
     let send = async |topics: &[&str], delivery_ms: Option<i64>| {
         let message = |topic: &&str| Message {
             topic: named(topic),
@@ -72,6 +75,7 @@ async fn refusals_have_the_codes_of_upstream() {
         let messages = topics.iter().map(message).collect();
         code_of(&client, "SendMessage", SendMessageRequest { messages }).await
     };
+
     let receive = async |topic: &str, invisible_duration| {
         let request = ReceiveMessageRequest {
             invisible_duration,
@@ -82,6 +86,7 @@ async fn refusals_have_the_codes_of_upstream() {
             .await
             .map_or_else(|code| code, |_| code::OK)
     };
+
     let recall = async |topic: &str| {
         code_of(
             &client,
@@ -93,6 +98,7 @@ async fn refusals_have_the_codes_of_upstream() {
         )
         .await
     };
+
     let now = rig.broker.state.node.clock.now_ms();
     for (case, found, expected) in [
         ("route", route(&client, "T").await, 20_000),
@@ -130,6 +136,7 @@ async fn refusals_have_the_codes_of_upstream() {
     ] {
         assert_eq!(found, expected, "{case}");
     }
+
     assert_eq!(rig.broker.state.store.max_offset("F", 0), 0);
     rig.stop().await;
 }
@@ -144,6 +151,7 @@ async fn a_message_with_a_relative_delay_has_a_delivery_time() {
     clock.set_forward(Duration::from_secs(4));
     let client = GrpcTestClient::connect(port, "client").await;
     let mut all = Vec::new();
+
     while all.len() < 2 {
         all.extend(client.receive(poll("G", "T")).await.unwrap());
     }
@@ -155,5 +163,6 @@ async fn a_message_with_a_relative_delay_has_a_delivery_time() {
             system.delivery_timestamp.unwrap().millis() - system.born_timestamp.unwrap().millis();
         assert_eq!((system.message_type, delay), (message_type::DELAY, 2_000));
     }
+
     rig.stop().await;
 }

@@ -123,6 +123,7 @@ async fn only_a_client_that_could_write_its_own_trace_leaves_one() {
         let client = client.signed_as("somebody");
         let sent = client.send("own", "a", SystemProperties::default()).await;
         assert_eq!(sent.status.unwrap().code, code::OK);
+
         tokio::time::sleep(SETTLED).await;
         let stored = broker.state.store.max_offset("traces", 0);
         assert_eq!(stored, expected, "{accounts} {is_enabled} {is_on}");
@@ -151,6 +152,7 @@ async fn a_follower_sends_the_traces_of_its_clients_to_the_master() {
         };
         members.push(harness::spawn_broker(config).await);
     }
+
     eventually("a master", async || members[0].state.node.is_master()).await;
     let admin = harness::RecordingClient::of(&members[0]);
     eventually("the topic", async || {
@@ -162,12 +164,14 @@ async fn a_follower_sends_the_traces_of_its_clients_to_the_master() {
     client.send("T", "a", SystemProperties::default()).await;
     let got = client.receive(poll("G", "T")).await.unwrap();
     assert_eq!(client.acknowledge("G", "T", &got[0]).await, code::OK);
+
     tokio::time::sleep(SETTLED).await;
     let records = stored_records(&members[0]);
     let steps: Vec<_> = records.iter().map(|one| one.trace_type).collect();
     let expected = [TraceType::Pub, TraceType::SubBefore, TraceType::SubAfter];
     assert_eq!(steps, expected);
     assert_eq!(records[1].request_id, records[2].request_id);
+
     for member in members.iter().rev() {
         member.shutdown().await;
     }

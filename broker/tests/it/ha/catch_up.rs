@@ -25,6 +25,7 @@ async fn a_slave_copies_the_log_from_its_begin_and_what_follows() {
     eventually("the slave has the rest", async || level(&master, &slave)).await;
     same_log(&master, &slave);
     same_queues(&master, &slave);
+
     assert_eq!(client.bodies(0).await.len(), 400);
     eventually("the slave is ready", async || {
         broker::replication::ha::ready(&slave.state).is_ok()
@@ -132,11 +133,13 @@ async fn slaves_come_while_traffic_goes_on() {
             slaves.push(slave);
         }
     }
+
     for slave in &slaves {
         eventually("the slave has everything", async || level(&master, slave)).await;
         same_log(&master, slave);
         same_queues(&master, slave);
     }
+
     assert_eq!(master.state.replicas.slaves().len(), 3);
     for slave in slaves {
         slave.shutdown().await;
@@ -161,8 +164,10 @@ async fn a_stream_goes_on_while_nobody_knows_where_the_master_is() {
         level(&master, &slave) && master.state.store.written_offset() > 0
     })
     .await;
+
     let link = slave.state.ha_client.status();
     assert_eq!((link.connected, link.connect_count), (true, 1));
+
     // If the master has another address, the slave must leave the old one.
     Leadership::of(&slave.state)
         .update_master(|known| known.ha_address = Some("127.0.0.1:1".to_owned()));

@@ -110,6 +110,7 @@ async fn with_nothing_in_common_a_slave_keeps_what_it_has_and_says_so() {
         let slave = start_broker(slave_config).await;
         let begin = slave.state.store.min_phy_offset();
         let end = slave.state.store.written_offset();
+
         points_at(&slave, &master);
         let refuses = || {
             broker::replication::ha::ready(&slave.state)
@@ -122,6 +123,7 @@ async fn with_nothing_in_common_a_slave_keeps_what_it_has_and_says_so() {
             slave.state.ha_client.status().failure_count > tries + 1
         })
         .await;
+
         assert!(refuses());
         assert_eq!(slave.state.store.min_phy_offset(), begin);
         assert_eq!(slave.state.store.written_offset(), end);
@@ -130,6 +132,7 @@ async fn with_nothing_in_common_a_slave_keeps_what_it_has_and_says_so() {
             0,
             "it copied the tables"
         );
+
         slave.shutdown().await;
         master.shutdown().await;
     }
@@ -191,6 +194,7 @@ async fn a_slave_copies_again_what_its_log_files_miss() {
         .path()
         .join(format!("slave1/commitlog/{:020}", 2 * SEGMENT));
     std::fs::remove_file(&missing).unwrap();
+
     let slave = start_broker(slave_config).await;
     assert_eq!(slave.state.store.first_missing(), Some(2 * SEGMENT as u64));
     points_at(&slave, &master);
@@ -199,6 +203,7 @@ async fn a_slave_copies_again_what_its_log_files_miss() {
     })
     .await;
     assert!(missing.exists());
+
     same_log(&master, &slave);
     same_queues(&master, &slave);
     slave.shutdown().await;

@@ -166,6 +166,7 @@ async fn a_slave_knows_a_new_topic_without_asking_for_it() {
         b.state.metadata.topics.get("T").is_some()
     })
     .await;
+
     let response = TestClient::of(&b).call(pull(0)).await;
     assert_eq!(
         response.code,
@@ -173,6 +174,7 @@ async fn a_slave_knows_a_new_topic_without_asking_for_it() {
         "{:?}",
         response.remark
     );
+
     b.shutdown().await;
     a.shutdown().await;
 }
@@ -186,12 +188,14 @@ async fn a_slave_delivers_no_delayed_message_and_knows_what_its_master_delivered
         TestClient::of(&a).call(delayed).await.code,
         response_code::SUCCESS
     );
+
     eventually("delivered", async || a.state.store.max_offset("T", 0) == 1).await;
     eventually("copied", async || {
         level(&a, &b) && b.state.schedule.progress() == [(1, 1, 1)]
     })
     .await;
     same_queues(&a, &b);
+
     // From now on this broker delivers the delayed messages.
     let leadership = Leadership::of(&b.state);
     leadership.lead(leadership.prepare(), 0);
@@ -200,6 +204,7 @@ async fn a_slave_delivers_no_delayed_message_and_knows_what_its_master_delivered
         TestClient::of(&b).call(delayed).await.code,
         response_code::SUCCESS
     );
+
     eventually("delivered there", async || {
         b.state.store.max_offset("T", 0) == 2
     })
@@ -297,6 +302,7 @@ async fn tables_are_given_in_pages_to_who_asks_for_pages() {
             ],
         )
     };
+
     let version = serde_json::to_string(a.state.metadata.topics.table().version()).unwrap();
     let total = a.state.metadata.topics.table().len();
     let mut names = Vec::new();
@@ -314,6 +320,7 @@ async fn tables_are_given_in_pages_to_who_asks_for_pages() {
         );
         names.extend(page.keys().cloned());
     }
+
     let expected: Vec<String> = {
         let table = a.state.metadata.topics.table();
         let mut names: Vec<_> = table.iter().map(|t| t.name().to_owned()).collect();
@@ -321,6 +328,7 @@ async fn tables_are_given_in_pages_to_who_asks_for_pages() {
         names
     };
     assert_eq!(names, expected);
+
     // With another version the list starts again. Without paging the response has all rows.
     let response = to.call(ask(6, String::new())).await;
     let page: serde_json::Value = json::from_slice(&response.body).unwrap();
@@ -359,6 +367,7 @@ async fn brokers_of_a_group_talk_where_clients_cannot() {
     let a = start_broker(behind_a_gateway(master(dir.path(), "ASYNC_MASTER"))).await;
     let b = start_broker(behind_a_gateway(slave(dir.path(), 1))).await;
     assert!(a.state.node.address().starts_with("192.0.2.10:"));
+
     eventually("copies and follows", async || {
         b.state.metadata_sync.is_master_reachable()
             && b.state.metadata_sync.last_sync_ms() > 0

@@ -134,6 +134,7 @@ async fn a_volume_that_is_lost_is_filled_again_from_the_slave() {
     let group = RemotingCommand::request(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP)
         .with_body(r#"{"groupName":"G","retryMaxTimes":3}"#.as_bytes().to_vec());
     assert_eq!(TestClient::of(&master).call(group).await.code, SUCCESS);
+
     master.state.metadata.offsets.commit("G", "T", 0, 7);
     eventually("the slave has the tables", async || {
         has_tables(&slave) && level(&master, &slave)
@@ -144,6 +145,7 @@ async fn a_volume_that_is_lost_is_filled_again_from_the_slave() {
     std::fs::remove_dir_all(dir.path().join("master")).unwrap();
     let master = spawn_broker(with(&names, self::master(dir.path(), "SYNC_MASTER"))).await;
     eventually("the master serves", async || master.state.node.is_master()).await;
+
     assert_eq!(fork_position(&master), end);
     assert!(has_tables(&master), "the tables did not come back");
     points_at(&slave, &master);
@@ -153,6 +155,7 @@ async fn a_volume_that_is_lost_is_filled_again_from_the_slave() {
     })
     .await;
     assert!(has_tables(&slave) && has_tables(&master));
+
     same_log(&master, &slave);
     slave.shutdown().await;
     master.shutdown().await;
@@ -232,6 +235,7 @@ async fn it_copies_nothing_from_another_group_at_the_address_of_its_slave() {
     eventually("the other group serves", async || other.ready().is_ok()).await;
     TestClient::of(&other).sent("x", SUCCESS).await;
     let config = with(&names, master(dir.path(), "SYNC_MASTER"));
+
     // With another cluster name, the two registrations of this address do not replace each other.
     let outdated = RemotingCommand::request(request_code::REGISTER_BROKER)
         .with_ext("clusterName", "outdated")
@@ -241,6 +245,7 @@ async fn it_copies_nothing_from_another_group_at_the_address_of_its_slave() {
     let client = remoting::RemotingClient::default();
     let registered = client.invoke(&config.namesrv_addr, outdated, harness::TIMEOUT);
     assert_eq!(registered.await.unwrap().code, SUCCESS);
+
     let master = spawn_broker(config).await;
     eventually("its patience ends", async || gave_up(&master)).await;
     assert_eq!(master.state.store.written_offset(), 0);
@@ -369,11 +374,13 @@ async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach()
     points_at(&slave, &master);
     let client = TestClient::of(&master);
     client.sent("x", SUCCESS).await;
+
     for group in ["old", "new"] {
         let group = RemotingCommand::request(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP)
             .with_body(format!(r#"{{"groupName":"{group}"}}"#));
         assert_eq!(client.call(group).await.code, SUCCESS);
     }
+
     master.state.metadata.offsets.commit("old", "T", 0, 10);
     eventually("the slave copied", async || {
         slave.state.metadata.offsets.query("old", "T", 0) == Some(10)
@@ -389,6 +396,7 @@ async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach()
     commits(&slave, 50);
     points_at(&slave, &master);
     eventually("the master was told", async || stand_at(&master, 50)).await;
+
     assert!(stand_at(&slave, 50));
     slave.shutdown().await;
     master.shutdown().await;
@@ -447,6 +455,7 @@ async fn a_master_refuses_an_offset_that_a_slave_has_handed_back_before_a_deleti
             .with_ext("stateLogPosition", position.to_string());
         TestClient::of(&master).call(request).await.is_success()
     };
+
     let before = master.state.store.written_offset();
     let delete = request_code::DELETE_TOPIC_IN_BROKER;
     client.ok(delete, &[("topic", "T")]).await;

@@ -31,6 +31,7 @@ async fn a_group_that_requires_tls_finds_its_members_and_refuses_plain_clients()
     let first = secured(master(dir.path(), "SYNC_MASTER"));
     let first = start_broker(GroupTimeouts::Long.applied_to(first)).await;
     let second = start_broker(secured(slave(dir.path(), 1))).await;
+
     // The slave learns the address of its master from the name server.
     eventually("the slave follows", async || has_slave(&first)).await;
     let settings = TlsSettings {
@@ -44,6 +45,7 @@ async fn a_group_that_requires_tls_finds_its_members_and_refuses_plain_clients()
         }),
         address: first.state.node.listen_address().to_string(),
     };
+
     for n in 0..20 {
         client.sent(&format!("{n}"), 0).await;
     }
@@ -56,6 +58,7 @@ async fn a_group_that_requires_tls_finds_its_members_and_refuses_plain_clients()
     let refused = plain.client.invoke(&plain.address, request, TIMEOUT).await;
     let remark = refused.unwrap().remark.unwrap();
     assert!(remark.contains("only connections with TLS"), "{remark}");
+
     let refused = metric(&first.metrics(), "rocketmq_tls_refused_total", &[]);
     assert_eq!(refused, Some(1.0));
     second.shutdown().await;
@@ -81,6 +84,7 @@ async fn a_slave_signs_what_it_asks_its_master() {
     };
     let second = start_broker(second).await;
     points_at(&second, &first);
+
     let client = TestClient {
         client: RemotingClient::new(ClientConfig {
             credentials: Some(Arc::new(Credentials {
@@ -101,6 +105,7 @@ async fn a_slave_signs_what_it_asks_its_master() {
         second.state.metadata.topics.get("T").is_some()
     })
     .await;
+
     let refusals = &first.state.node.acl.as_ref().unwrap().denial_counters;
     let unsigned = refusals.unsigned.load(std::sync::atomic::Ordering::Relaxed);
     assert_eq!(unsigned, 0, "the slave signs every request");

@@ -117,6 +117,7 @@ async fn a_master_sends_what_upstream_sent(server: &str) {
         .unwrap();
     stream.write_all(&0u64.to_be_bytes()).await.unwrap();
     let mut end = 0;
+
     for (position, data) in chunks(&sent_by_master(&recording(server))) {
         assert_eq!(position, end);
         let appended = master.state.store.append_raw(position, &data).unwrap();
@@ -136,6 +137,7 @@ async fn a_master_sends_what_upstream_sent(server: &str) {
         })
         .await;
     }
+
     // Without new data there are heartbeats with the current end.
     assert_eq!(frame(&mut stream).await, encode_header(end, 0));
     master.shutdown().await;
@@ -188,6 +190,7 @@ async fn a_slave_answers_as_upstream_did(server: &str) {
     let (mut stream, _) = listener.accept().await.unwrap();
     let expected = reports(&recording);
     assert_eq!(report(&mut stream).await, expected[0]);
+
     let mut seen = vec![expected[0]];
     let mut sent = HaTransferStreamDecoder::default();
     let mut end = 0;
@@ -211,6 +214,7 @@ async fn a_slave_answers_as_upstream_did(server: &str) {
             }
         }
     }
+
     assert_eq!(seen, expected);
     let log: Vec<u8> = chunks(&sent_by_master(&recording))
         .into_iter()
@@ -254,6 +258,7 @@ async fn a_stream_that_arrives_byte_by_byte_gives_the_same_log() {
         slave.state.store.confirm_offset() == log.len() as u64
     })
     .await;
+
     assert!(bytes(&slave, 0) == log);
     slave.shutdown().await;
 }
@@ -280,8 +285,10 @@ async fn a_connection_that_breaks_within_a_chunk_leaves_no_gap() {
         })
         .await;
     }
+
     let (mut stream, _) = timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
     assert_eq!(report(&mut stream).await, expected);
+
     // If the master continues at another position, the slave closes the connection.
     stream
         .write_all(&encode_header(expected + 1, 0))
@@ -294,6 +301,7 @@ async fn a_connection_that_breaks_within_a_chunk_leaves_no_gap() {
         .unwrap();
     let (mut stream, _) = timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
     assert_eq!(report(&mut stream).await, expected);
+
     let mut bytes = encode_header(expected, (log.len() as u64 - expected) as u32).to_vec();
     bytes.extend_from_slice(&log[expected as usize..]);
     stream.write_all(&bytes).await.unwrap();
@@ -322,6 +330,7 @@ async fn a_stock_slave_without_a_log_begins_with_the_last_file() {
     }
     let end = harness::settled_log_end(&master);
     let last_file = end - end % SEGMENT as u64;
+
     let first_position = async |report: u64| -> Option<u64> {
         let mut stream = TcpStream::connect(master.state.node.ha_address())
             .await
@@ -353,6 +362,7 @@ async fn silent_connections_neither_keep_a_slave_out_nor_replace_one() {
     let address = &master.state.node.ha_address();
     let mut silent = Vec::new();
     let mut slaves = Vec::new();
+
     for count in 1..=2 {
         for _ in 0..MORE_THAN_THE_LIMIT {
             silent.push(TcpStream::connect(address).await.unwrap());
@@ -366,6 +376,7 @@ async fn silent_connections_neither_keep_a_slave_out_nor_replace_one() {
         })
         .await;
     }
+
     master.shutdown().await;
 }
 
@@ -379,6 +390,7 @@ async fn chunks_are_bounded_and_never_cross_a_file() {
     };
     let master = start_broker(config).await;
     let client = TestClient::of(&master);
+
     while master.state.store.written_offset() < 2 * SEGMENT as u64 {
         client.sent(&"x".repeat(3_000), 0).await;
     }
@@ -389,6 +401,7 @@ async fn chunks_are_bounded_and_never_cross_a_file() {
     stream.write_all(&(!0u64).to_be_bytes()).await.unwrap();
     let mut at = 0;
     let mut copy = Vec::new();
+
     while at < end {
         let bytes = chunk(&mut stream, at).await;
         let size = (bytes.len() - HEADER_BYTES) as u64;
@@ -398,6 +411,7 @@ async fn chunks_are_bounded_and_never_cross_a_file() {
         copy.extend_from_slice(&bytes[HEADER_BYTES..]);
         at += size;
     }
+
     assert!(copy == self::bytes(&master, 0), "padding included");
     master.shutdown().await;
 }
@@ -422,6 +436,7 @@ async fn a_stock_master_with_another_history_is_refused_with_a_sentence() {
     })
     .await;
     drop(stream);
+
     // From now on the master sends data from the middle of a message.
     let mut other = encode_header(end, 100).to_vec();
     other.extend_from_slice(&log[50..150]);
@@ -433,6 +448,7 @@ async fn a_stock_master_with_another_history_is_refused_with_a_sentence() {
             let _ = stream.read_to_end(&mut Vec::new()).await;
         }
     });
+
     eventually("it says why", async || {
         let reason = broker::replication::ha::ready(&slave.state).err();
         reason.is_some_and(|reason| reason.to_string().contains("the two logs differ"))

@@ -31,6 +31,7 @@ impl FakeSlave {
         let end = master.state.store.written_offset();
         let (mut reader, mut writer) = tokio::io::split(stream);
         writer.write_all(&end.to_be_bytes()).await.unwrap();
+
         let reading = runtime::task::spawn(async move {
             let (seen, mut latest) = watch::channel(end);
             let telling = async {
@@ -47,6 +48,7 @@ impl FakeSlave {
                     }
                 }
             };
+
             let taking = async {
                 let mut chunks =
                     broker::replication::ha::protocol::HaTransferStreamDecoder::default();
@@ -71,6 +73,7 @@ impl FakeSlave {
             }
         });
         let puppet = Self { reading, reports };
+
         eventually("the slave is known", async || {
             master.state.replicas.slaves().len() == before + 1
         })
@@ -131,6 +134,7 @@ async fn an_acknowledged_send_is_on_a_real_slave() {
         let slave = start_broker(config).await;
         points_at(&slave, &master);
         eventually("the slave follows", async || has_slave(&master)).await;
+
         let client = TestClient::of(&master);
         for n in 0..100 {
             client.sent(&format!("{n}"), SUCCESS).await;
@@ -143,6 +147,7 @@ async fn an_acknowledged_send_is_on_a_real_slave() {
                 );
             }
         }
+
         slave.shutdown().await;
         eventually("the slave is gone", async || !has_slave(&master)).await;
         client.sent("alone again", SLAVE_NOT_AVAILABLE).await;
@@ -164,8 +169,10 @@ async fn a_silent_slave_costs_slave_timeout_and_one_too_far_behind_none() {
     master.state.update_config(|c| c.slave_timeout = 300);
     slave.falls_silent();
     let begun = Instant::now();
+
     client.sent("waited for", FLUSH_SLAVE_TIMEOUT).await;
     assert!(begun.elapsed() >= Duration::from_millis(300));
+
     // The slave is too far behind, so no send waits for it.
     client.sent(&"x".repeat(10_000), SLAVE_NOT_AVAILABLE).await;
     drop(slave);
@@ -210,12 +217,14 @@ async fn many_clients_wait_for_a_slow_slave_at_once() {
     eventually("the slave counts", async || has_slave(&master)).await;
     slave.falls_silent();
     let mut sends = tokio::task::JoinSet::new();
+
     for n in 0..CLIENTS {
         let client = Arc::clone(&client);
         runtime::task::spawn_in(&mut sends, async move {
             client.sent(&format!("{n}"), SUCCESS).await
         });
     }
+
     eventually("all of them wait", async || {
         master.state.pending_send_acks.waiting() == CLIENTS
     })
@@ -237,6 +246,7 @@ async fn a_stop_answers_everybody_who_waits_for_a_slave() {
     })
     .await;
     let slave = FakeSlave::follow(&master, Duration::ZERO).await;
+
     eventually("the slave counts", async || has_slave(&master)).await;
     let client = Arc::new(TestClient::of(&master));
     client.sent("first", SUCCESS).await;
@@ -250,6 +260,7 @@ async fn a_stop_answers_everybody_who_waits_for_a_slave() {
     })
     .await;
     master.shutdown().await;
+
     assert_eq!(waiting.await.unwrap(), FLUSH_SLAVE_TIMEOUT);
 }
 
@@ -270,6 +281,7 @@ async fn ha_status_tells_each_slave_and_a_slave_its_master() {
     assert!(status.master);
     assert_eq!(status.in_sync_slave_nums, 1);
     assert_eq!(status.master_commit_log_max_offset, end);
+
     let connection = &status.ha_connection_info[0];
     assert_eq!((connection.diff, connection.in_sync), (0, true));
     assert_eq!(connection.slave_ack_offset, end);
@@ -284,6 +296,7 @@ async fn ha_status_tells_each_slave_and_a_slave_its_master() {
         .await
         .unwrap();
     assert!(!status.master);
+
     let client = status.ha_client_runtime_info;
     assert_eq!(client.max_offset, end);
     assert_eq!(
@@ -291,6 +304,7 @@ async fn ha_status_tells_each_slave_and_a_slave_its_master() {
         Some(&*master.state.node.ha_address())
     );
     assert!(client.last_read_timestamp > 0 && client.last_write_timestamp > 0);
+
     slave.shutdown().await;
     master.shutdown().await;
 }

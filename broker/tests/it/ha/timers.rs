@@ -28,6 +28,7 @@ async fn a_slave_in_its_masters_place_delivers_the_rest() {
     let master = start(master(dir.path(), "ASYNC_MASTER")).await;
     let slave = start(slave(dir.path(), 1)).await;
     points_at(&slave, &master);
+
     let client = TestClient::of(&master);
     let timed = async |body: &str, at: i64| {
         let properties = format!("TIMER_DELIVER_MS\u{1}{at}\u{2}");
@@ -42,6 +43,7 @@ async fn a_slave_in_its_masters_place_delivers_the_rest() {
         master.state.store.max_offset("T", 0) == 1 && level(&master, &slave)
     })
     .await;
+
     let progress = |broker: &Arc<broker::Broker>| {
         let bytes = broker.state.timers.encode_for_slaves().unwrap();
         TimerCheckpoint::decode(&bytes).unwrap()
@@ -54,6 +56,7 @@ async fn a_slave_in_its_masters_place_delivers_the_rest() {
             && ours.last_read_time_ms > now
     })
     .await;
+
     master.shutdown().await;
     slave.shutdown().await;
     let promoted = BrokerConfig {
@@ -61,6 +64,7 @@ async fn a_slave_in_its_masters_place_delivers_the_rest() {
         broker_id: 0,
         ..self::slave(dir.path(), 1)
     };
+
     clock.set_forward(Duration::from_hours(3));
     let promoted = start(promoted).await;
     eventually("the second", async || {

@@ -37,6 +37,7 @@ async fn start_group(clock: &Arc<AdjustableClock>) -> Vec<TestBroker> {
             directory,
         });
     }
+
     members
 }
 
@@ -64,6 +65,7 @@ async fn exchange(members: &[TestBroker], body: &str) -> BTreeSet<String> {
         )
         .await;
     }
+
     let mut got = BTreeSet::new();
     eventually("all messages", async || {
         let rig = &members[leader(members).await];
@@ -84,6 +86,7 @@ async fn exchange(members: &[TestBroker], body: &str) -> BTreeSet<String> {
         got.len() >= 2 && QUEUES.iter().all(is_read)
     })
     .await;
+
     got
 }
 

@@ -84,6 +84,7 @@ impl GrpcUser {
             .collect();
         let user = self.user;
         let length = u32::try_from(message.len()).unwrap().to_be_bytes();
+
         let request = hyper::Request::post(format!(
             "http://127.0.0.1/apache.rocketmq.v2.MessagingService/{method}"
         ))
@@ -98,12 +99,14 @@ impl GrpcUser {
         let response = self.connection.send_request(request.unwrap()).await;
         let mut body = response.unwrap().into_body();
         let mut bytes = Vec::new();
+
         while let Some(Ok(frame)) = body.frame().await {
             bytes.extend(frame.into_data().unwrap_or_default());
             if method == "Telemetry" {
                 break;
             }
         }
+
         let mut rest = &bytes[..];
         let mut merged = Vec::new();
         while let Some(([_, length @ ..], after)) = rest.split_first_chunk::<5>() {
@@ -111,6 +114,7 @@ impl GrpcUser {
             merged.extend(message);
             rest = next;
         }
+
         merged
     }
 }
@@ -247,6 +251,7 @@ async fn grpc_findings(
             }
         }
     }
+
     findings
 }
 
@@ -260,6 +265,7 @@ async fn check_grpc(kind: AccessControl) {
         let value = field(&response, path).unwrap_or_else(|| panic!("{method}: {shown}"));
         String::from_utf8_lossy(value).into_owned()
     };
+
     for _ in 0..3 {
         ask("SendMessage", message(TOPIC, 1, SECRET), &[2, 2]).await;
     }
@@ -272,6 +278,7 @@ async fn check_grpc(kind: AccessControl) {
     };
     let findings = grpc_findings(&rig, NEIGHBOUR, &handles).await;
     assert!(findings.is_empty(), "{findings:#?}");
+
     let findings = grpc_findings(&rig, ADMINISTRATOR, &handles).await;
     let expected = [
         "ReceiveMessage shows",

@@ -41,6 +41,7 @@ fn history(seed: u64) {
     };
     let mut world = World::new(mode, seed);
     world.delays = [0, 3, 10][world.rng.usize(..3)];
+
     for _ in 0..25 {
         let at = world.rng.usize(..mode.members);
         let other = (at + world.rng.usize(1..mode.members)) % mode.members;
@@ -51,6 +52,7 @@ fn history(seed: u64) {
             victim + 1,
             at + 1
         ));
+
         match fault {
             0 | 1 => world.kill(victim),
             2 => {
@@ -79,11 +81,13 @@ fn history(seed: u64) {
             17 => world.cut.clear(),
             _ => world.heal(),
         }
+
         let most = [3, 8, 40][world.rng.usize(..3)];
         for _ in 0..world.rng.u8(..most) {
             world.step();
         }
     }
+
     world.settle();
 }
 
@@ -157,16 +161,19 @@ fn a_slave_that_has_left_the_set_is_promoted_only_with_the_loss_accepted() {
         refusal,
         ControllerAdminError::Behind { bytes: 1.., .. }
     ));
+
     world.kill(master);
     world.cut.clear();
     world.run(5 * SECOND);
     assert_eq!(world.master(), None);
     assert!(world.problem().unwrap().contains("--accept-loss"));
+
     let lacks = (world.volumes[master].log.len() - world.volumes[slave].log.len()) as u64;
     let Err(ControllerAdminError::WouldLose { loss, .. }) = world.promote(slave, false) else {
         panic!("a loss must be accepted");
     };
     assert!((lacks - 2..=lacks).contains(&loss.0.unwrap()));
+
     world.promote(slave, true).unwrap();
     assert_eq!(world.settle(), slave);
 }
@@ -208,11 +215,13 @@ fn a_master_that_may_not_lead_hands_over_and_stays_in_sync() {
         ElectionReason::MasterResigned
     );
     assert!(takes_sends(&mut world));
+
     let refusal = world.promote(master, false);
     assert_eq!(
         refusal,
         Err(ControllerAdminError::MayNotLead(master as u64 + 1))
     );
+
     world.settle();
     world.promote(master, false).unwrap();
     world.run(SECOND);

@@ -210,6 +210,7 @@ impl World {
             *volume = Volume::default();
             volume.stored.replica_count = members;
         }
+
         let identity = ReplicaHeartbeat {
             broker_name: GROUP.to_owned(),
             id: id_of(at),
@@ -220,6 +221,7 @@ impl World {
             },
             ..ReplicaHeartbeat::default()
         };
+
         self.processes[at] = Some(Process {
             member: ReplicaFailoverStateMachine::new(
                 identity,
@@ -328,6 +330,7 @@ impl World {
         let master = state.master;
         let reason = state.election.reason;
         let in_sync = &state.in_sync;
+
         self.note(format!(
             "epoch {epoch} ({reason}): {master} of {in_sync:?}, logs {ends:?}"
         ));
@@ -338,9 +341,11 @@ impl World {
             assert!(self.volumes.iter().all(|v| v.epochs.highest() < epoch));
             self.masters.retain(|former, _| *former < epoch);
         }
+
         if before == Some(epoch) || election.is_clean() {
             return;
         }
+
         // Only what no member has reported may be lost, unless a person has accepted more.
         let controller = self.controller.as_ref();
         let status = controller.map(|controller| controller.status(&self.table, self.now));
@@ -353,6 +358,7 @@ impl World {
                 && self.volumes[at].log.get(position as usize) == Some(&message)
                 && reported.all(|member| position < member.report.max_phy_offset)
         };
+
         let members = 0..self.mode.members;
         self.promised
             .retain(|at, message| members.clone().any(|k| has(k, *at, *message)));
@@ -371,6 +377,7 @@ impl World {
         }
         let mut order: Vec<usize> = (0..self.mode.members).collect();
         self.rng.shuffle(&mut order);
+
         for at in order {
             let runs = self.processes[at].as_ref().is_some_and(|p| !p.is_frozen);
             if runs && !self.is_delayed() {
@@ -400,6 +407,7 @@ impl World {
             response: None,
         });
         let reaches = self.reaches(at, CONTROLLER);
+
         if heartbeat.response.is_none() && reaches && !self.is_delayed() {
             heartbeat.response = self.serve_heartbeat(process.connection, &heartbeat.report);
         }
@@ -458,6 +466,7 @@ impl World {
                 process.member.lead(epoch, self.now);
             }
         }
+
         match assignment {
             AssignedReplicaRole::Wait => {}
             AssignedReplicaRole::Lead(epoch) => self.lead(at, process, epoch),
@@ -465,6 +474,7 @@ impl World {
                 self.follow(at, process, epoch, master.for_brokers.parse().unwrap());
             }
         }
+
         let volume = &mut self.volumes[at];
         if self.rng.u8(..10) == 0 {
             volume.synced = volume.log.len();
@@ -482,6 +492,7 @@ impl World {
         let is_own =
             |stream: &Stream| (stream.master_session, stream.epoch) == (process.session, epoch);
         let mut streams = std::mem::take(&mut self.streams);
+
         for stream in streams.iter_mut().filter(|stream| is_own(stream)) {
             if !self.reaches(at, stream.slave) || self.is_delayed() {
                 continue;
@@ -497,6 +508,7 @@ impl World {
                 tracker.disconnect(stream.connection);
             }
         }
+
         process.wants_heartbeat = tracker.review(now, || end);
         let marks = tracker.marks(mode.required);
         process.is_serving |= marks.confirm_offset >= start;
@@ -509,6 +521,7 @@ impl World {
                 self.copies.insert(self.serial, BTreeSet::from([at]));
             }
         }
+
         let confirm = marks.confirm_offset.min(log.len() as u64);
         for stream in streams.iter_mut().filter(|stream| is_own(stream)) {
             stream
@@ -516,8 +529,10 @@ impl World {
                 .push_back((log[stream.next..].to_vec(), confirm, now));
             stream.next = log.len();
         }
+
         self.streams = streams;
         let is_deposed = self.state().epoch > epoch;
+
         // After these elections a former master goes on until it hears of them.
         if is_deposed && !self.is_fenced(epoch) {
             return;
@@ -546,6 +561,7 @@ impl World {
                 );
             }
         }
+
         let has_lease = marks.has_enough_in_sync_replicas
             && marks.master_lease_until.is_some_and(|until| now < until);
         while let Some(&position) = process.pending.front() {
@@ -560,6 +576,7 @@ impl World {
             process.acknowledged_end = position + 1;
             process.pending.pop_front();
         }
+
         if must_resign {
             process.member.resign(epoch, log.len() as u64);
         }
@@ -586,6 +603,7 @@ impl World {
         let is_flowing = self.reaches(at, master) && !self.is_delayed();
         let stream = &mut self.streams[index];
         let volume = &mut self.volumes[at];
+
         while let Some((messages, confirm, sent_at)) = stream.down.pop_front_if(|_| is_flowing) {
             for message in &messages {
                 self.copies.entry(*message).or_default().insert(at);
@@ -600,6 +618,7 @@ impl World {
                 .master_confirmed(epoch, confirm, volume.end());
             stream.heard_at = now;
         }
+
         let is_open = |master: &Process| {
             master.session == stream.master_session && master.member.leading_epoch() == Some(epoch)
         };
@@ -618,6 +637,7 @@ impl World {
         let Some(leader) = &mut self.processes[master] else {
             return member.master_disconnected(epoch, true);
         };
+
         if leader.is_frozen || leader.member.leading_epoch() != Some(epoch) {
             return member.master_disconnected(epoch, false);
         }
@@ -629,6 +649,7 @@ impl World {
             common.is_none_or(|common| common <= equal as u64),
             "epochs hide a difference"
         );
+
         if common.is_none() {
             member.distrust();
         }
@@ -636,6 +657,7 @@ impl World {
             .truncate(common.map_or(equal, |common| common as usize));
         own.synced = own.synced.min(own.log.len());
         assert!(member.adopt(leader.member.epochs().clone()));
+
         own.save(member);
         let tracker = leader.member.tracker(epoch).unwrap();
         self.streams.push(Stream {
@@ -656,6 +678,7 @@ impl World {
         self.delays = 0;
         self.heal();
         self.run(Duration::from_secs(8));
+
         // The remedy for a log that the group has given up.
         for at in 0..self.mode.members {
             let process = self.processes[at].as_ref().unwrap();
@@ -668,6 +691,7 @@ impl World {
                 self.start(at);
             }
         }
+
         self.run(Duration::from_secs(2));
         let before = self.acknowledged;
         self.run(Duration::from_secs(2));

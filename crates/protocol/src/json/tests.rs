@@ -183,6 +183,7 @@ fn enums_are_read_by_name_and_by_ordinal() {
             json!({"consumeType": kind, "messageModel": model, "consumeFromWhere": from}),
         );
     }
+
     reads::<TopicConfig>(
         r#"{"topicFilterType":1}"#,
         json!({"topicFilterType": "MULTI_TAG"}),
@@ -216,6 +217,7 @@ fn numbers_are_read_from_text_and_booleans() {
             json!({"subVersion": wanted}),
         );
     }
+
     reads::<ConsumeStatus>(
         r#"{"pullRT":"1.5","pullTPS":2,"consumeRT":""}"#,
         json!({"pullRT": 1.5, "pullTPS": 2.0}),
@@ -226,6 +228,7 @@ fn numbers_are_read_from_text_and_booleans() {
             "{text}"
         );
     }
+
     assert!(told::<TopicConfig>(r#"{"perm":4294967297}"#).is_err());
 }
 
@@ -243,6 +246,7 @@ fn booleans_are_read_from_text_and_numbers() {
     ] {
         reads::<TopicConfig>(&format!(r#"{{"order":{yes}}}"#), json!({"order": true}));
     }
+
     for no in [
         "false",
         "0",
@@ -257,6 +261,7 @@ fn booleans_are_read_from_text_and_numbers() {
             json!({"consumeEnable": false}),
         );
     }
+
     assert!(told::<TopicConfig>(r#"{"order":"perhaps"}"#).is_err());
 }
 
@@ -309,6 +314,7 @@ fn lists_are_read_from_single_values_and_without_nulls() {
         r#"{"mqSet":{"brokerName":"b","queueId":"1","topic":"T"}}"#,
         json!({"mqSet": [queue]}),
     );
+
     // The Go client sends the hashes of tags as text.
     reads::<SubscriptionData>(
         r#"{"codeSet":["2112",-7,null]}"#,
@@ -318,6 +324,7 @@ fn lists_are_read_from_single_values_and_without_nulls() {
         r#"{"tagsSet":[1,true,null,"b"]}"#,
         json!({"tagsSet": ["1", "b", "true"]}),
     );
+
     // fastjson refuses this.
     reads::<SubscriptionData>(
         r#"{"tagsSet":"a","codeSet":7}"#,
@@ -446,6 +453,7 @@ fn any_heartbeat() -> BoxedStrategy<Value> {
         ("tagsSet", list(texts())),
         ("classFilterMode", flag()),
     ]);
+
     let consumer = object(vec![
         ("groupName", texts()),
         (
@@ -458,6 +466,7 @@ fn any_heartbeat() -> BoxedStrategy<Value> {
         ("unitMode", flag()),
         ("subscriptionDataSet", list(subscription)),
     ]);
+
     object(vec![
         ("clientID", texts()),
         (
@@ -521,6 +530,7 @@ fn a_compressed_registration_is_read() {
     part("T 4 8 6 SINGLE_TAG");
     part(r#"U 1 1 2 MULTI_TAG {"message.type":"FIFO"}"#);
     part("[]");
+
     let mut encoder = flate2::write::ZlibEncoder::new(Vec::new(), flate2::Compression::new(9));
     encoder.write_all(&plain).unwrap();
     let body = encoder.finish().unwrap();
@@ -530,6 +540,7 @@ fn a_compressed_registration_is_read() {
         (wrapper.data_version.counter, wrapper.data_version.timestamp),
         (3, 9)
     );
+
     let topic = &wrapper.topic_config_table["T"];
     assert_eq!(
         (topic.read_queue_nums, topic.write_queue_nums, topic.perm),
@@ -540,6 +551,7 @@ fn a_compressed_registration_is_read() {
         "FIFO"
     );
     assert!(RegisterBrokerBody::decode(&body[..10], true, 409).is_err());
+
     let bare = RegisterBrokerBody::decode(br#"{"dataVersion":{"counter":1}}"#, false, 30).unwrap();
     assert_eq!(bare.topic_config_serialize_wrapper.data_version.counter, 1);
 }

@@ -37,6 +37,7 @@ proptest! {
             topic: topic.as_bytes(),
             properties: &properties,
         };
+
         let mut bytes = Vec::new();
         record.encode(&mut bytes).unwrap();
         prop_assert_eq!(bytes.len(), record.encoded_len());
@@ -49,6 +50,7 @@ proptest! {
         prop_assert_eq!((view.body, view.topic, view.properties), (&body[..], topic.as_bytes(), &properties[..]));
         prop_assert_eq!((view.born_host, view.store_host), (record.born_host, record.store_host));
         prop_assert_eq!((view.queue_offset, view.physical_offset), (numbers.2, numbers.3));
+
         let id = view.message_id();
         prop_assert_eq!(MessageId::parse(&id.to_string()), Some(id));
     }

@@ -38,6 +38,7 @@ fn record(topic: &str, properties: &str) -> Vec<u8> {
         topic: topic.as_bytes(),
         properties: properties.as_bytes(),
     };
+
     let mut out = Vec::new();
     record.encode(&mut out).unwrap();
     out
@@ -78,6 +79,7 @@ fn topics_get_upstreams_qualified_names_and_lose_them_again() {
         assert_eq!(prod().qualify_topic(topic, Some("a_g")), qualified);
         assert_eq!(prod().strip(qualified), topic);
     }
+
     for foreign in ["test%orders", "production%orders", "%DLQ%test%g"] {
         assert_eq!(prod().strip(foreign), foreign);
     }

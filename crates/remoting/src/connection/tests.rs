@@ -47,6 +47,7 @@ impl RemotingService for EchoService {
                 .reply_to(&request)
         };
         let body = Bytes::copy_from_slice(request.body);
+
         match request.header.code {
             ECHO => answer(body).encode(out),
             LATER => {
@@ -365,6 +366,7 @@ async fn unread_output_is_taken_from_a_peer_that_stalls_but_not_from_a_slow_one(
     for rig in [&stalled, &slow] {
         assert!(rig.connection.send_encoded(&vec![0; 3 * MIB]));
     }
+
     let connection = Arc::clone(&stalled.connection);
     let turn = tokio::spawn(async move { connection.response_turn().await.is_some() });
     assert!(slow.connection.try_response_turn().is_none());
@@ -377,6 +379,7 @@ async fn unread_output_is_taken_from_a_peer_that_stalls_but_not_from_a_slow_one(
     let ((), slow_turn) = tokio::join!(reads, slow.connection.response_turn());
     assert!(slow_turn.is_some() && !turn.await.unwrap());
     assert!(slow.connection.is_open() && !stalled.connection.is_open());
+
     let responses = &memory.responses;
     assert_eq!((responses.used(), responses.evictions()), (0, 1));
 }
@@ -436,6 +439,7 @@ async fn a_peer_that_does_not_read_is_not_read_from() {
         request(BIG, opaque, b"").encode(&mut frames);
     }
     rig.peer.write_all(&frames[..frames.len()]).await.unwrap();
+
     // Waits until the service has stopped by itself, well before it has handled all requests.
     let mut seen = 0;
     loop {
@@ -446,6 +450,7 @@ async fn a_peer_that_does_not_read_is_not_read_from() {
         }
         seen = now;
     }
+
     assert!(
         seen < 10,
         "{seen} requests were handled for a peer that reads nothing"
@@ -588,12 +593,14 @@ async fn client_and_server_call_each_other_on_one_connection() {
         );
         assert_eq!(&later.unwrap().body[..], b"two");
         assert_eq!(&back.unwrap().body[..], b"called with 39");
+
         client
             .oneway(&server.address, RemotingCommand::request(ECHO))
             .await
             .unwrap();
         client.shutdown().await;
     }
+
     assert_eq!(server.service.opened.load(Ordering::Relaxed), 2);
     server.shutdown.cancel();
     server.task.await.unwrap().unwrap();
@@ -614,6 +621,7 @@ async fn the_client_connects_again() {
     call().await.unwrap();
     first.shutdown.cancel();
     first.task.await.unwrap().unwrap();
+
     let refused = loop {
         // The call itself may be the first to notice that the old connection is closed.
         match call().await {
@@ -625,6 +633,7 @@ async fn the_client_connects_again() {
         matches!(refused, Err(InvokeError::Connect(..))),
         "{refused:?}"
     );
+
     let second = server(ServerConfig::default(), &first.address).await;
     call().await.unwrap();
     assert_eq!(second.service.opened.load(Ordering::Relaxed), 1);
@@ -774,6 +783,7 @@ async fn a_request_is_resumed_whatever_budget_its_task_began_with() {
             )
             .await;
         });
+
         let response = tokio::time::timeout(2 * DEFERRAL, read_frame(&mut peer)).await;
         assert!(response.is_ok(), "{used}");
     }
@@ -806,12 +816,14 @@ async fn relayed_responses_keep_their_memory_and_large_ones_are_read_in_turn() {
     let address = SocketAddr::from(([127, 0, 0, 1], 1));
     let [near, far] = [(); 2].map(|()| Connection::detached(address, address));
     let (near_end, far_end) = duplex(64 << 10);
+
     for (connection, io, config) in [
         (Arc::clone(&near), near_end, config),
         (far, far_end, ServerConfig::default()),
     ] {
         tokio::spawn(async move { run(&connection, io, &config, &EchoService::default()).await });
     }
+
     let echo = async |bytes: usize| {
         let request = RemotingCommand::request(ECHO).with_body(vec![7; bytes]);
         let body = near
@@ -825,12 +837,14 @@ async fn relayed_responses_keep_their_memory_and_large_ones_are_read_in_turn() {
     let first = echo(500_000).await;
     let small = echo(50_000).await;
     assert_eq!(pool.used() / 1_000, 550);
+
     let mut second = pin!(echo(400_000));
     let early = tokio::time::timeout(Duration::from_secs(1), &mut second).await;
     assert!(early.is_err());
     drop((first, small));
     let second = second.await;
     assert_eq!(pool.used() / 1_000, 400);
+
     drop(second);
     assert_eq!(pool.used(), 0);
 }

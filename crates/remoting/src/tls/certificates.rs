@@ -641,6 +641,7 @@ mod tests {
             };
             verify_mutual(&texts, now).map_err(|error| error.to_string())
         };
+
         let in_2027 = 1_800_000_000;
         let in_2033 = 2_000_000_000;
         verify(vec![ServerAuth, ClientAuth], in_2027).unwrap();

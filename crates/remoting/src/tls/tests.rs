@@ -190,6 +190,7 @@ async fn both_sides_check_certificates() {
     let text = "tls.server.certPath=@/server.pem\ntls.server.keyPath=@/server.key\ntls.server.authClient=true\ntls.server.trustCertPath=@/ca.pem\n";
     let tls = TlsContext::for_server(settings(directory.path(), text)).unwrap();
     assert_eq!(tls.expires(), Some(4_102_444_800));
+
     let (address, _stop) = serve(&tls).await;
     let checks = "tls.client.authServer=true\ntls.client.trustCertPath=@/ca.pem\n";
     for (welcome, text) in [
@@ -210,6 +211,7 @@ async fn both_sides_check_certificates() {
         let client = client_with(directory.path(), &format!("{checks}{text}"));
         assert_eq!(echoes(&client, &address, 9).await, welcome, "{text}");
     }
+
     // A server that the client's authority has not signed.
     let text = "tls.client.certPath=@/client.pem\ntls.client.keyPath=@/client.key\ntls.client.authServer=true\ntls.client.trustCertPath=@/other/ca.pem\n";
     assert!(!echoes(&client_with(directory.path(), text), &address, 9).await);
@@ -362,6 +364,7 @@ fn files_that_cannot_be_used_are_refused_with_a_remedy() {
     ));
     assert!(error.contains("openssl pkcs8 -provider legacy"), "{error}");
     assert!(!error.contains("654321"), "{error}");
+
     // The certificate of upstream's guide has version 1.
     assert_eq!(load(&format!("{files}@/plain.key\n")), "");
     for (text, expected) in [
@@ -433,6 +436,7 @@ async fn only_permitted_versions_and_cipher_suites_are_used() {
             );
         }
     }
+
     assert!(matches!(
         server("tls.protocols=TLSv1.1"),
         Err(TlsSetupError::NoCipherSuite(_))

@@ -234,6 +234,7 @@ impl SimulatedTask {
             suspensions: Cell::new(0),
             is_aborted: Cell::new(false),
         });
+
         #[expect(clippy::expect_used, reason = "as for any other allocation")]
         let stack = FREE_STACKS
             .with_borrow_mut(Vec::pop)
@@ -258,6 +259,7 @@ impl SimulatedTask {
             }
         }
         assert_eq!(self.thread, std::thread::current().id());
+
         let Some(mut task) = self.running.take() else {
             return Poll::Ready(());
         };
@@ -270,6 +272,7 @@ impl SimulatedTask {
         } else {
             CoroutineResult::Yield(TaskProgress::None)
         };
+
         if result != CoroutineResult::Yield(TaskProgress::None) {
             process.lock_waiters.lock().drain(..).for_each(Waker::wake);
         }

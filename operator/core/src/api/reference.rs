@@ -168,6 +168,7 @@ mod tests {
             let expected = (text.to_owned(), default.map(str::to_owned));
             assert_eq!(split_default(description), expected);
         }
+
         let page = markdown();
         assert!(!page.contains("Default: ") && !page.contains("(the default)"));
     }

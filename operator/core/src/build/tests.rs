@@ -119,6 +119,7 @@ fn the_files_of_a_master_and_its_slave() {
          slaveReadEnable=true\n\
          traceOn=false\n";
     assert_eq!(objects.config_of("demo-broker-1-0").unwrap(), master);
+
     let slave = "brokerClusterName=demo\n\
          brokerName=broker-1\n\
          brokerId=1\n\
@@ -136,6 +137,7 @@ fn the_files_of_a_master_and_its_slave() {
          slaveReadEnable=true\n\
          traceOn=false\n";
     assert_eq!(objects.config_of("demo-broker-1-1").unwrap(), slave);
+
     // Of the keys that need a restart, only the master's differ.
     let with_size = |file: &str| file.replace("traceOn", "totalReplicas=2\ntraceOn");
     assert_eq!(
@@ -143,6 +145,7 @@ fn the_files_of_a_master_and_its_slave() {
         with_size(master).replace("ASYNC_MASTER", "SYNC_MASTER")
     );
     assert_eq!(sync.config_of("demo-broker-1-1").unwrap(), with_size(slave));
+
     let specs = |objects: &DesiredKubeObjects| -> Vec<_> {
         objects
             .stateful_sets
@@ -206,6 +209,7 @@ fn the_objects_of_groups_with_copies() {
             .filter(|name| expected.contains(&name.as_str()))
             .collect();
         assert_eq!(services, expected);
+
         let (name, port) = if mode == "dledger" {
             ("raft", 40911)
         } else {
@@ -220,6 +224,7 @@ fn the_objects_of_groups_with_copies() {
         });
         let spec = group.unwrap().spec.clone().unwrap();
         assert_eq!(spec.publish_not_ready_addresses, Some(true));
+
         let port_of = |ports: &[ServicePort]| {
             ports
                 .iter()
@@ -227,6 +232,7 @@ fn the_objects_of_groups_with_copies() {
                 .map(|p| p.port)
         };
         assert_eq!(port_of(&spec.ports.unwrap()), Some(port));
+
         let set = objects.stateful_sets.last().unwrap().spec.clone().unwrap();
         assert_eq!(set.replicas, Some(if mode == "dledger" { 3 } else { 2 }));
         let pod = set.template.spec.unwrap();
@@ -236,6 +242,7 @@ fn the_objects_of_groups_with_copies() {
                 .iter()
                 .any(|p| p.name.as_deref() == Some(name) && p.container_port == port)
         );
+
         let apart = pod.affinity.unwrap().pod_anti_affinity.unwrap();
         let terms = apart
             .preferred_during_scheduling_ignored_during_execution
@@ -291,6 +298,7 @@ fn what_can_never_change_on_a_stateful_set() {
             spec.update_strategy.unwrap().type_.as_deref(),
             Some("OnDelete")
         );
+
         let name = set.metadata.name.unwrap();
         let (service, labels) = match name.as_str() {
             "demo-namesrv" => (
@@ -325,6 +333,7 @@ fn pods_pass_the_restricted_pod_security_standard() {
         .deployments
         .into_iter()
         .map(|deployment| deployment.spec.unwrap().template);
+
     for template in servers.chain(console) {
         let pod = template.spec.unwrap();
         let security = pod.security_context.unwrap();
@@ -338,6 +347,7 @@ fn pods_pass_the_restricted_pod_security_standard() {
             ),
             (Some(false), Some(false))
         );
+
         for container in pod.containers {
             let security = container.security_context.unwrap();
             assert_eq!(security.allow_privilege_escalation, Some(false));
@@ -390,6 +400,7 @@ fn pods_keep_their_selector_labels_and_can_be_adjusted() {
         (labels["team"].as_str(), labels[LABEL_GROUP].as_str()),
         ("shop", "0")
     );
+
     let pod = template.spec.unwrap();
     assert_eq!(pod.affinity, Some(Default::default()));
     assert_eq!(pod.service_account_name.as_deref(), Some("mine"));
@@ -431,6 +442,7 @@ fn members_keep_apart_as_far_as_nodes_allow_or_wait_for_a_node() {
             terms(&objects.stateful_sets[1]),
         )
     };
+
     let default = (
         (vec![], vec![(50, false)]),
         (vec![], vec![(100, true), (50, false)]),
@@ -505,6 +517,7 @@ fn what_users_add_to_pods_and_objects() {
     for (kind, meta) in metas(&objects) {
         assert_eq!(meta.labels.as_ref().unwrap()["team"], "shop", "{kind}");
     }
+
     let template = |set: usize| {
         let spec = objects.stateful_sets[set].spec.as_ref().unwrap();
         serde_json::to_value(&spec.template).unwrap()
@@ -514,6 +527,7 @@ fn what_users_add_to_pods_and_objects() {
     assert_eq!(broker["metadata"]["labels"]["team"], "shop");
     assert_eq!(name_server["spec"]["securityContext"]["runAsUser"], 10_001);
     assert_eq!(broker["spec"]["securityContext"]["fsGroup"], 7);
+
     // Our container is the first one, so that `kubectl logs` shows it.
     let containers = broker["spec"]["containers"].as_array().unwrap();
     let names: Vec<&Value> = containers.iter().map(|c| &c["name"]).collect();
@@ -530,6 +544,7 @@ fn a_sidecar_of_each_broker_makes_the_backups() {
         pod.containers.clone()
     };
     assert_eq!(containers(0).len(), 1, "name servers have none");
+
     let backup = serde_json::to_value(&containers(1)[1]).unwrap();
     assert_eq!(
         backup["args"],
@@ -548,6 +563,7 @@ fn a_sidecar_of_each_broker_makes_the_backups() {
         backup["envFrom"],
         json!([{"secretRef": {"name": "s3", "optional": true}}])
     );
+
     let mount = json!([
         {"name": "data", "mountPath": "/data", "readOnly": true},
         {"name": "rocketmq-backup-s3", "mountPath": "/etc/s3", "readOnly": true}
@@ -579,6 +595,7 @@ fn every_mount_of_the_containers_for_backups_has_its_volume() {
             let exists = volumes.iter().any(|volume| volume.name == mount.name);
             assert!(exists || mount.name == CLAIM, "{}", mount.name);
         }
+
         let scratch = volumes
             .iter()
             .find(|volume| volume.name == names::DRILL_VOLUME);
@@ -602,6 +619,7 @@ fn brokers_of_a_new_cluster_begin_with_a_backup() {
     };
     let none = init(&objects, 0);
     assert_eq!(none, Value::Null, "name servers have no backup");
+
     let container = &init(&objects, 1)[0];
     assert_eq!(
         container["args"],
@@ -616,17 +634,20 @@ fn brokers_of_a_new_cluster_begin_with_a_backup() {
             "--at=2026-01-31T12:00:00Z"
         ])
     );
+
     let members = &init(&of("dledger"), 1)[0]["args"];
     let members = members.as_array().unwrap();
     assert!(
         members.contains(&json!("--dledger")),
         "each member is restored"
     );
+
     let told = objects.config_maps.last().unwrap();
     assert_eq!(
         told.data,
         Some([("groups".to_owned(), "0,1,2".to_owned())].into())
     );
+
     let mounts = json!([
         {"name": "data", "mountPath": "/data"},
         {"name": "rocketmq-restore-s3", "mountPath": "/etc/s3", "readOnly": true},
@@ -647,11 +668,13 @@ fn a_network_policy_admits_clients_members_the_operator_and_metrics() {
             .network_policies
             .is_empty()
     );
+
     let open = policy(json!([]));
     assert_eq!(
         open["podSelector"]["matchLabels"],
         json!({"rocketcluster.io/cluster": "demo"})
     );
+
     // Members reach each other on all ports, everybody else only the ports for clients and metrics.
     let ports = |rule: usize| -> Vec<i64> {
         let ports = open["ingress"][rule]["ports"].as_array();
@@ -667,6 +690,7 @@ fn a_network_policy_admits_clients_members_the_operator_and_metrics() {
     );
     assert!(open["ingress"][0]["from"][0]["podSelector"].is_object());
     assert!(open["ingress"][1]["from"].is_null());
+
     let web = json!({"podSelector": {"matchLabels": {"app": "web"}}});
     let closed = policy(json!([web]));
     let operator =
@@ -682,6 +706,7 @@ fn console_and_metrics_have_their_own_peers() {
         json!({"mode": "dledger", "networkPolicy": policy, "console": {}, "broker": {"backup": {"to": "s3://b"}}}),
     );
     let policy = serde_json::to_value(&objects.network_policies[0].spec).unwrap();
+
     let admitted = |port: i32| -> Vec<Value> {
         let rules = policy["ingress"].as_array().unwrap().iter();
         let opens = |rule: &&Value| {
@@ -694,6 +719,7 @@ fn console_and_metrics_have_their_own_peers() {
             .flat_map(|rule| rule["from"].as_array().unwrap().clone())
             .collect()
     };
+
     let operator =
         json!({"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "default"}}});
     assert_eq!(admitted(CONSOLE_PORT), [peer("proxy")]);
@@ -738,6 +764,7 @@ fn pods_take_what_platforms_add() {
     let meta = &set["template"]["metadata"];
     let spec = &set["template"]["spec"];
     assert_eq!(meta["labels"]["app.kubernetes.io/part-of"], "shop");
+
     let first = spec["initContainers"].as_array().unwrap().iter();
     assert_eq!(Vec::from_iter(first.map(|c| &c["name"])), ["wait", RESTORE]);
     for volume in pod["volumes"].as_array().unwrap() {
@@ -760,6 +787,7 @@ fn services_for_clients_outside_take_the_policies_of_the_spec() {
         plain.stateful_sets, objects.stateful_sets,
         "no pod restarts"
     );
+
     let mut outside = BTreeMap::new();
     for service in &objects.services {
         let spec = serde_json::to_value(&service.spec).unwrap();
@@ -768,6 +796,7 @@ fn services_for_clients_outside_take_the_policies_of_the_spec() {
         assert_eq!(spec["ipFamilyPolicy"] == "PreferDualStack", is_outside);
         outside.extend(is_outside.then(|| (service.metadata.name.clone().unwrap(), spec)));
     }
+
     let bootstrap = &outside["demo-grpc-external"];
     assert_eq!(bootstrap["ports"][0]["nodePort"], 30000);
     let annotations = |name: &str| {
@@ -875,6 +904,7 @@ fn the_services_of_a_listener_lead_to_its_own_ports() {
         let mut ports = pod["containers"][0]["ports"].as_array().unwrap().iter();
         ports.find(|port| port["name"] == *name).unwrap().clone()
     };
+
     for (set, service) in [(0, "demo-namesrv"), (1, "demo-broker-0-0")] {
         let template = &objects.stateful_sets[set].spec.as_ref().unwrap().template;
         let entries = listeners_of(template.spec.as_ref().unwrap());
@@ -904,6 +934,7 @@ fn the_services_of_a_listener_lead_to_its_own_ports() {
             );
         }
     }
+
     let on_node = [
         (0, "edge-main"),
         (1, "edge-main"),

@@ -438,6 +438,7 @@ mod tests {
             waits.waiting.message().unwrap(),
             "demo-namesrv-2 has not joined the controller yet"
         );
+
         report(&mut observed.pods[0]);
         assert_eq!(
             plan(&cluster, &observed).restarts()[0].pod,

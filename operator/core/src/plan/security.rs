@@ -259,6 +259,7 @@ mod tests {
                 assert!(all.iter().all(|peer| tls.accepts(&peer.secret)), "{all:?}");
             }
         }
+
         limit
     }
 

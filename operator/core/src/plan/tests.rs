@@ -40,6 +40,7 @@ fn nothing_is_restarted_when_all_is_well_or_nothing_is_there() {
         ),
         (None, 0, None)
     );
+
     let nothing = plan(&cluster, &ObservedCluster::default());
     assert_eq!(
         (nothing.restarts().first().cloned(), nothing.outdated.len()),
@@ -49,6 +50,7 @@ fn nothing_is_restarted_when_all_is_well_or_nothing_is_there() {
         nothing.waiting.message(),
         Some("demo-namesrv-1 is being created")
     );
+
     let mut built = build(&cluster);
     for (name, record) in &mut built.records {
         record.awaits_first_start = name.contains("-broker-");
@@ -71,11 +73,13 @@ fn a_roll_goes_one_by_one_name_servers_first() {
         order.push(restart.pod.clone());
         let pod = pod(&mut observed, &restart.pod);
         assert_eq!(pod.uid, restart.uid);
+
         // The pod is first terminating, then new and not ready, then ready and not registered.
         // Meanwhile no other pod may restart.
         pod.terminating = true;
         let name = restart.pod.clone();
         assert_eq!(plan(&cluster, &observed).restarts().first().cloned(), None);
+
         *self::pod(&mut observed, &name) = ObservedPod {
             name: name.clone(),
             uid: "new".to_owned(),
@@ -83,12 +87,14 @@ fn a_roll_goes_one_by_one_name_servers_first() {
             ..ObservedPod::default()
         };
         assert_eq!(plan(&cluster, &observed).restarts().first().cloned(), None);
+
         let fresh = healthy(&cluster);
         let pod = self::pod(&mut observed, &name);
         pod.ready = true;
         assert_eq!(plan(&cluster, &observed).restarts().first().cloned(), None);
         let pod = self::pod(&mut observed, &name);
         pod.server = fresh.pod(&name).unwrap().server.clone();
+
         if name.contains("broker") {
             pod.server.as_mut().unwrap().registered = false;
             assert_eq!(plan(&cluster, &observed).restarts().first().cloned(), None);
@@ -99,6 +105,7 @@ fn a_roll_goes_one_by_one_name_servers_first() {
                 .registered = true;
         }
     }
+
     assert_eq!(
         order,
         [
@@ -141,6 +148,7 @@ fn a_broken_pod_goes_first_and_a_bad_image_stops_at_one_pod() {
     let cluster = multi_master();
     let mut observed = healthy(&cluster);
     new_image(&mut observed);
+
     // The first pod of the rolling restart came up with the bad image.
     let first = pod(&mut observed, "demo-namesrv-1");
     first.revision = Some("r2".to_owned());
@@ -154,6 +162,7 @@ fn a_broken_pod_goes_first_and_a_bad_image_stops_at_one_pod() {
         Some("demo-namesrv-1: ImagePullBackOff")
     );
     assert_eq!(stopped.outdated.len(), 3);
+
     // The user repairs the image, which makes a third revision. The broken pod is replaced first,
     // although it is not ready.
     for set in &mut observed.stateful_sets {
@@ -295,12 +304,14 @@ fn volumes_keep_the_size_they_have() {
         grows.objects.stateful_sets[1].spec,
         build(&small).stateful_sets[1].spec
     );
+
     let sizes: Vec<_> = grows
         .grow
         .iter()
         .map(|g| (g.stateful_set.as_str(), g.from.as_str(), g.to.as_str()))
         .collect();
     assert_eq!(sizes, [("demo-broker-0", "1Gi", "2Gi")]);
+
     let refused = plan(&small, &healthy(&large));
     assert_eq!(
         refused.refusals[0].reason,
@@ -342,10 +353,12 @@ fn with_replication(cluster: &ValidatedClusterSpec) -> ObservedCluster {
             },
             _ => ReplicationStatus::Slave { end: 1 << 40 },
         };
+
         let pod = pod(&mut observed, &wanted.pod);
         pod.ip = Some(ip(wanted.group, wanted.ordinal));
         pod.server.as_mut().unwrap().replication = replication;
     }
+
     observed
 }
 
@@ -406,6 +419,7 @@ fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
             pod.revision = Some("r2".to_owned());
         }
     }
+
     assert_eq!(restart(&plan(&cluster, &observed)), Some("demo-broker-0-0"));
     for (what, message) in [
         (
@@ -424,6 +438,7 @@ fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
         assert_eq!(restart(&plan), None);
         assert_eq!(plan.waiting.message(), Some(message));
     }
+
     // The master reports that this slave is not in sync.
     let mut away = observed.clone();
     if let ReplicationStatus::Master { slaves, .. } = &mut pod(&mut away, "demo-broker-1-0")
@@ -434,10 +449,12 @@ fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
     {
         slaves[0].in_sync = false;
     }
+
     assert_eq!(
         plan(&cluster, &away).waiting.message(),
         Some("demo-broker-1-1 does not follow demo-broker-1-0")
     );
+
     // The master sees this slave under the address of a proxy, so the slave's own report counts.
     let mut behind_a_proxy = observed.clone();
     pod(&mut behind_a_proxy, "demo-broker-1-1").ip = Some("192.0.2.1".to_owned());
@@ -491,6 +508,7 @@ fn a_majority_of_members_that_are_caught_up_stays() {
     for server in ["demo-namesrv-0", "demo-namesrv-1"] {
         pod(&mut observed, server).revision = Some("r2".to_owned());
     }
+
     // n2 came back without its volume, so it may not vote. It restarts first, and no other pod
     // restarts meanwhile.
     peer(&mut observed, "n2", |peer| peer.recovered = false);
@@ -510,6 +528,7 @@ fn a_majority_of_members_that_are_caught_up_stays() {
             "demo-broker-0-0 is not restarted: 1 of the 3 members of broker-0 would be up and caught up without it, and 2 are needed"
         )
     );
+
     // If a pod does not come back, the message still has the numbers.
     let mut away = observed.clone();
     away.pods.retain(|pod| pod.name != "demo-broker-0-2");
@@ -527,6 +546,7 @@ fn a_majority_of_members_that_are_caught_up_stays() {
             "demo-broker-0-2 is being created; demo-broker-0-0 is not restarted: 1 of the 3 members of broker-0 would be up and caught up without it, and 2 are needed"
         )
     );
+
     // The warning that no member may be stopped also appears without a rolling restart.
     let steady = with_replication(&cluster);
     let told = |observed: &ObservedCluster| {
@@ -546,6 +566,7 @@ fn a_majority_of_members_that_are_caught_up_stays() {
         (degraded.reason, degraded.message)
     };
     assert_eq!(told(&steady).0, "AsAsked");
+
     let mut short = steady;
     peer(&mut short, "n2", |peer| peer.active = false);
     assert_eq!(
@@ -555,9 +576,11 @@ fn a_majority_of_members_that_are_caught_up_stays() {
             "2 of the 3 members of broker-0 are up and caught up, and 2 are needed: none may be stopped or drained until another is back".to_owned()
         )
     );
+
     // An unhealthy member does not restart either while it is needed for the majority.
     pod(&mut observed, "demo-broker-0-0").ready = false;
     assert_eq!(restart(&plan(&cluster, &observed)), None);
+
     // Two of five members may be down, but not three.
     let cluster = dledger(5);
     let mut observed = with_replication(&cluster);
@@ -568,6 +591,7 @@ fn a_majority_of_members_that_are_caught_up_stays() {
     for id in ["n3", "n4"] {
         peer(&mut observed, id, |peer| peer.lag_bytes = 1 << 30);
     }
+
     for expected in [Some("demo-broker-0-4"), Some("demo-broker-0-3"), None] {
         let next = plan(&cluster, &observed);
         assert_eq!(restart(&next), expected);
@@ -619,6 +643,7 @@ fn a_leader_that_is_not_well_goes_last_all_the_same() {
     for server in ["demo-namesrv-0", "demo-namesrv-1"] {
         pod(&mut observed, server).revision = Some("r2".to_owned());
     }
+
     // A name server that has just restarted does not have all registrations yet. The plan waits for
     // them.
     let mut unheard = observed.clone();
@@ -630,6 +655,7 @@ fn a_leader_that_is_not_well_goes_last_all_the_same() {
         held.waiting.message(),
         Some("demo-broker-0-1 is not registered with every name server yet")
     );
+
     // Whatever else is wrong with the pods, followers restart before the leader.
     for expected in [
         Some("demo-broker-0-2"),
@@ -654,6 +680,7 @@ fn while_nobody_tells_who_leads_only_members_that_are_not_ready_are_restarted() 
     for server in ["demo-namesrv-0", "demo-namesrv-1"] {
         pod(&mut observed, server).revision = Some("r2".to_owned());
     }
+
     // The leader's pod exists but does not answer the operator in time.
     pod(&mut observed, "demo-broker-0-1").server = None;
     let held = plan(&cluster, &observed);
@@ -670,6 +697,7 @@ fn while_nobody_tells_who_leads_only_members_that_are_not_ready_are_restarted() 
             "demo-broker-0-2 is not restarted: without an answer from the leader of broker-0 it is unknown how many of its 3 members are up and caught up, and 2 are needed"
         )
     );
+
     for member in 0..3 {
         pod(&mut observed, &format!("demo-broker-0-{member}")).ready = false;
     }
@@ -680,6 +708,7 @@ fn while_nobody_tells_who_leads_only_members_that_are_not_ready_are_restarted() 
 fn members_that_are_asked_for_join_one_by_one() {
     let three = dledger(3);
     let five = dledger(5);
+
     // One new pod is started. The second one waits for it.
     let first = plan(&five, &with_replication(&three));
     assert_eq!(first.member_step(), None);
@@ -692,6 +721,7 @@ fn members_that_are_asked_for_join_one_by_one() {
         Some(4)
     );
     assert!(first.objects.config_of("demo-broker-0-3").is_some());
+
     let mut four = three.clone();
     four.broker.replicas_per_group = 4;
     let mut observed = with_replication(&four);
@@ -701,6 +731,7 @@ fn members_that_are_asked_for_join_one_by_one() {
             member.peers.retain(|peer| peer.id != "n3");
         }
     }
+
     let step = plan(&five, &observed).member_step().cloned().unwrap();
     assert_eq!(step.leader, "demo-broker-0-1");
     assert_eq!(
@@ -710,6 +741,7 @@ fn members_that_are_asked_for_join_one_by_one() {
             address: "demo-broker-0-3.demo-broker-0.shop.svc:40911".to_owned()
         }
     );
+
     // The new member is a learner, so the next one waits.
     let mut observed = with_replication(&four);
     peer(&mut observed, "n3", |peer| peer.voter = false);
@@ -727,6 +759,7 @@ fn members_that_are_asked_for_join_one_by_one() {
         learning.waiting.message(),
         Some("broker-0 changes further when demo-broker-0-3 votes")
     );
+
     let grown = plan(&five, &with_replication(&four));
     assert_eq!(
         grown.objects.stateful_sets[1]
@@ -750,6 +783,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
             id: "n4".to_owned()
         }
     );
+
     let mut leads = observed.clone();
     for pod in &mut leads.pods {
         let server = pod.server.as_mut().unwrap();
@@ -757,6 +791,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
             member.leads = member.id == "n4";
         }
     }
+
     let step = plan(&three, &leads).member_step().cloned().unwrap();
     assert_eq!(
         step.change,
@@ -765,6 +800,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
         }
     );
     assert_eq!(step.leader, "demo-broker-0-4");
+
     // The member was removed from the group, so its pod goes. Meanwhile no other pod does.
     let mut gone = observed.clone();
     for pod in &mut gone.pods {
@@ -773,6 +809,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
             member.peers.retain(|peer| peer.id != "n4");
         }
     }
+
     let next = plan(&three, &gone);
     assert_eq!(next.member_step(), None);
     assert_eq!(
@@ -783,6 +820,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
             .replicas,
         Some(4)
     );
+
     gone.records.get_mut("demo-broker-0").unwrap().replicas = 4;
     let waits = plan(&three, &gone);
     assert_eq!(waits.member_step(), None);
@@ -790,6 +828,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
         waits.waiting.message(),
         Some("demo-broker-0-4 is being removed")
     );
+
     gone.pods.retain(|pod| pod.name != "demo-broker-0-4");
     let step = plan(&three, &gone).member_step().cloned().unwrap();
     assert_eq!(
@@ -798,6 +837,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
             id: "n3".to_owned()
         }
     );
+
     // A member whose pod was removed too early is still removed from the group.
     let mut stray = with_replication(&five);
     stray.pods.retain(|pod| pod.name != "demo-broker-0-4");
@@ -827,6 +867,7 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
     };
     let multi = cluster(json!({"mode": "multi-master", "broker": {"groups": 1}}));
     let observed = with_replication(&sync(3));
+
     // The master still waits for a copy of each message.
     let first = plan(&multi, &observed);
     assert_eq!(
@@ -837,6 +878,7 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
         first.waiting.message(),
         Some("demo-broker-0-2 goes when demo-broker-0-0 runs with its new settings")
     );
+
     let mut relieved = observed.clone();
     let file = config_hash(multi_file(&multi).as_bytes());
     pod(&mut relieved, "demo-broker-0-0")
@@ -845,6 +887,7 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
         .unwrap()
         .config_hash = Some(file);
     assert_eq!(replicas(&plan(&multi, &relieved)), Some(2));
+
     relieved.records.get_mut("demo-broker-0").unwrap().replicas = 2;
     let waits = plan(&multi, &relieved);
     assert_eq!(replicas(&waits), Some(2));
@@ -852,8 +895,10 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
         waits.waiting.message(),
         Some("demo-broker-0-2 is being removed")
     );
+
     relieved.pods.retain(|pod| pod.name != "demo-broker-0-2");
     assert_eq!(replicas(&plan(&multi, &relieved)), Some(1));
+
     // The remaining slave must have caught up before the other is removed.
     let mut behind = observed.clone();
     pod(&mut behind, "demo-broker-0-1")
@@ -868,6 +913,7 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
         Some("demo-broker-0-2 goes when demo-broker-0-1 has caught up")
     );
     assert_eq!(replicas(&plan(&sync(2), &observed)), Some(2));
+
     // New slaves are added at once.
     assert_eq!(replicas(&plan(&sync(5), &observed)), Some(5));
 }
@@ -911,6 +957,7 @@ fn a_ready_pod_that_misses_a_question_is_restarted_only_in_its_turn() {
             .cloned()
             .unwrap()
             .pod;
+
         for wanted in desired_pods(&cluster) {
             let mut observed = all_answer.clone();
             pod(&mut observed, &wanted.pod).server = None;
@@ -937,6 +984,7 @@ fn half_an_answer_of_a_group_holds_its_roll() {
         pod(&mut observed, done).revision = Some("r2".to_owned());
     }
     assert_eq!(restart(&plan(&cluster, &observed)), Some("demo-broker-0-0"));
+
     for (name, says, expected) in [
         (
             "demo-broker-0-0",
@@ -983,6 +1031,7 @@ fn a_slave_that_is_behind_goes_first_in_its_group_and_holds_up_no_group_before_i
             "demo-broker-1-1"
         ]
     );
+
     let slave = pod(&mut observed, "demo-broker-1-1")
         .server
         .as_mut()

@@ -180,6 +180,7 @@ mod tests {
                 trusted.find(&old).map(|at| at == 0),
             ));
         }
+
         assert_eq!(
             seen,
             [

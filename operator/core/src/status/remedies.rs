@@ -159,6 +159,7 @@ mod tests {
             let (_, after) = completed.split_once(". Remedy: ").unwrap();
             assert!(after.contains(remedy), "{completed}");
         }
+
         let unknown = "something else".to_owned();
         assert_eq!(with_remedy(unknown.clone()), unknown);
     }

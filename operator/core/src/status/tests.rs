@@ -41,6 +41,7 @@ fn all_is_well() {
         (status.ready_brokers, status.desired_brokers),
         (Some(2), Some(2))
     );
+
     let servers = status.name_servers.unwrap();
     assert_eq!(servers.address, "demo-namesrv.shop.svc:9876");
     assert_eq!(
@@ -73,6 +74,7 @@ fn who_is_missing_is_named_and_times_stay_while_nothing_changes() {
     let first = status(&plan(&cluster, &observed), &observed, None, &at(0));
     let again = status(&plan(&cluster, &observed), &observed, Some(&first), &at(1));
     assert_eq!(first, again);
+
     observed.pods[2].server.as_mut().unwrap().registered = false;
     let later = status(&plan(&cluster, &observed), &observed, Some(&first), &at(2));
     let ready = condition(&later, READY);
@@ -127,6 +129,7 @@ fn a_spec_that_cannot_be_used_keeps_what_was_known() {
     assert_eq!(condition(&after, AVAILABLE).status, "Unknown");
     assert_eq!(condition(&after, READY).reason, "InvalidSpec");
     assert_eq!(condition(&after, DEGRADED).message, "spec.mode: no");
+
     let failed = failed(
         "2",
         Some(before.clone()),
@@ -261,6 +264,7 @@ fn every_wait_has_a_reason_and_an_end() {
             "for more than 5 minutes: Kubernetes has not seen the last change of demo-broker-0",
         ),
     ];
+
     for (what, spoil, expected) in spoilt {
         let mut observed = healthy(&cluster);
         for pod in &mut observed.pods {
@@ -274,6 +278,7 @@ fn every_wait_has_a_reason_and_an_end() {
                 }
             };
         }
+
         assert_eq!(observed.pods[3].name, "demo-broker-0-0", "{what}");
         spoil(&mut observed);
         let look = |before: Option<&RocketClusterStatus>, minute: Time| {
@@ -282,6 +287,7 @@ fn every_wait_has_a_reason_and_an_end() {
         let first = look(None, minute(0));
         assert_eq!(condition(&first, DEGRADED).status, "False", "{what}");
         assert_eq!(first.waiting[0].since, minute(0), "{what}");
+
         // Repeated reconciles keep the start of a wait.
         let soon = look(Some(&first), minute(4));
         assert_eq!(soon, first, "{what}");
@@ -297,6 +303,7 @@ fn every_wait_has_a_reason_and_an_end() {
             "{what}: {}",
             degraded.message
         );
+
         // A pod may just need long, for example for a restore.
         assert_eq!(condition(&late, RECONCILING).status, "True", "{what}");
         // The message stays the same; otherwise each reconcile would write the status.
@@ -320,6 +327,7 @@ fn a_pod_that_kubernetes_refuses_is_told_with_what_it_said() {
     let sentence = "demo-broker-0-0 is being created: pods \"demo-broker-0-0\" is forbidden: exceeded quota: few";
     assert_eq!(condition(&first, PROGRESSING).message, sentence);
     assert_eq!(condition(&first, DEGRADED).status, "False");
+
     let degraded = told(Some(&first), at(40));
     let degraded = condition(&degraded, DEGRADED);
     let (told, remedy) = degraded.message.split_once(". Remedy: ").unwrap();
@@ -342,6 +350,7 @@ fn a_pod_on_a_lost_node_is_told_with_its_node_before_kubernetes_gives_it_up() {
     observed
         .events
         .insert("demo-broker-0-0".to_owned(), message);
+
     let first = status(&plan(&cluster, &observed), &observed, Some(&before), &at(1));
     assert_eq!(condition(&first, DEGRADED).status, "False");
     let late = status(
@@ -442,11 +451,13 @@ fn argo_cd_sees_how_a_cluster_is() {
             assert_eq!(argo_health(&stopped), "Suspended", "{why}");
         }
     }
+
     let nobody_looked = RocketClusterStatus {
         observed_generation: Some(-1),
         ..RocketClusterStatus::default()
     };
     assert_eq!(argo_health(&nobody_looked), "Progressing");
+
     let mut rolls = observed.clone();
     rolls.pods[0].revision = Some("r0".to_owned());
     let rolls = status(&plan(&cluster, &rolls), &rolls, Some(&well), &at(1));
@@ -455,6 +466,7 @@ fn argo_cd_sees_how_a_cluster_is() {
     fails.pods[0].trouble = Some("ImagePullBackOff".to_owned());
     let fails = status(&plan(&cluster, &fails), &fails, Some(&well), &at(1));
     assert_eq!(argo_health(&fails), "Degraded");
+
     let refused = refused("2", Some(3), "InvalidSpec", "no", Some(&well), &at(1));
     assert_eq!(argo_health(&refused), "Degraded");
 }

@@ -40,6 +40,7 @@ fn each_mode_without_the_node_a() {
     let three_copies = json!({"replicasPerGroup": 3, "config": {"inSyncReplicas": 3}});
     let no_reads = json!({"config": {"slaveReadEnable": false}});
     let fenced = json!({"fenced": ["demo-broker-0-0"]});
+
     for (spec, name_servers, brokers, expected) in [
         (mode("single-master"), "b", "a", (false, false, All)),
         (mode("multi-master"), "ab", "b", (true, true, Nothing)),
@@ -104,6 +105,7 @@ fn a_topic_stops_with_its_last_writable_queue() {
         &status,
         &node('a'),
     );
+
     let topics = |rows: &[(&str, i32, bool)]| {
         let rows = rows.iter().copied();
         BTreeMap::from_iter(rows.map(|(name, write_queues, ordered)| {
@@ -117,6 +119,7 @@ fn a_topic_stops_with_its_last_writable_queue() {
             )
         }))
     };
+
     let lost = [
         ("both", 4, false),
         ("here", 4, true),

@@ -143,6 +143,7 @@ fn queues_are_taken_away_only_when_nobody_can_miss_them() {
         );
         changes(&plan)
     };
+
     // Producers stop first.
     assert!(shrinking(&orders, broker.table.as_ref().unwrap()).is_empty());
     assert_eq!(now(&broker), ["broker-0 orders: writeQueueNums=2"]);
@@ -151,6 +152,7 @@ fn queues_are_taken_away_only_when_nobody_can_miss_them() {
         topic.write_queue_nums = 2;
     }
     assert_eq!(shrinking(&orders, table), ["orders"]);
+
     for (in_use, expected) in [
         (8, vec![]),
         (5, vec!["broker-0 orders: readQueueNums=5"]),
@@ -159,6 +161,7 @@ fn queues_are_taken_away_only_when_nobody_can_miss_them() {
         broker.in_use.insert("orders".to_owned(), in_use);
         assert_eq!(now(&broker), expected, "{in_use}");
     }
+
     broker.in_use.insert("orders".to_owned(), 5);
     let (ready, message, _) = says(
         &orders[0],
@@ -186,6 +189,7 @@ fn the_oldest_object_counts() {
         ),
         topic("twin", 1, json!({"topic": "orders", "queues": 9})),
     ];
+
     let brokers = [broker("broker-0", json!({"orders": row(4)}))];
     let plan = plan(MetadataResourceKind::Topic, &all, &brokers, &names(&[]));
     assert!(plan.changes.is_empty(), "{plan:?}");
@@ -199,6 +203,7 @@ fn the_oldest_object_counts() {
             vec!["Stalled".to_owned()]
         )
     );
+
     let (ready, message, others) = says(&all[1], &all, &brokers, &MetadataChangeFailures::new());
     assert_eq!(
         (ready.as_str(), message.as_str(), others),
@@ -222,6 +227,7 @@ fn what_lost_its_object_is_deleted_if_it_was_noted() {
         broker("broker-1", json!({"orders": row(4)})),
     ];
     let first = plan(MetadataResourceKind::Topic, &kept, &brokers, &noted);
+
     // The object of `orders` says Retain now.
     assert_eq!(first.notes, names(&["gone"]));
     let deletion = PlannedMetadataDeletion {
@@ -230,6 +236,7 @@ fn what_lost_its_object_is_deleted_if_it_was_noted() {
         everywhere: true,
     };
     assert_eq!(first.deletions, std::slice::from_ref(&deletion));
+
     brokers[1].table = Err("broker-1 has no master".to_owned());
     let later = plan(MetadataResourceKind::Topic, &kept, &brokers, &noted);
     assert_eq!(
@@ -255,6 +262,7 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
         broker("broker-2", json!({"orders": row(8)})),
     ];
     brokers[2].leaves = true;
+
     let pin = |brokers: &mut [BrokerGroupMetadata], rebalanced: &[String]| {
         for broker in &mut *brokers {
             broker.placed.clear();
@@ -263,6 +271,7 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
         place_ordered_topics(&mut BTreeMap::new(), &declared, brokers, rebalanced);
     };
     pin(&mut brokers, &[]);
+
     let now = |brokers: &[BrokerGroupMetadata]| {
         let plan = plan(MetadataResourceKind::Topic, &declared, brokers, &names(&[]));
         let changes: Vec<String> = plan
@@ -272,12 +281,14 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
             .collect();
         changes
     };
+
     // What is on the group that leaves keeps to its object, so that nobody copies other settings
     // from there.
     assert_eq!(
         now(&brokers),
         ["broker-0 orders", "broker-1 orders", "broker-2 orders"]
     );
+
     let (ready, message, _) = says(
         &declared[0],
         &declared,
@@ -290,8 +301,10 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
             .starts_with("the topic keyed is on 1 of 2 broker groups; broker-1 stays without it"),
         "{message}"
     );
+
     pin(&mut brokers, &["keyed".to_owned()]);
     assert_eq!(now(&brokers)[0], "broker-1 keyed");
+
     // It also stays on a group that leaves, or that does not answer.
     brokers[0].leaves = true;
     pin(&mut brokers, &[]);
@@ -317,6 +330,7 @@ fn a_status_says_who_is_missing_and_who_refuses() {
             vec!["Reconciling".to_owned()]
         )
     );
+
     let failure = MetadataChangeFailure {
         refused: true,
         why: "no".to_owned(),
@@ -331,6 +345,7 @@ fn a_status_says_who_is_missing_and_who_refuses() {
             vec!["Stalled".to_owned()]
         )
     );
+
     let compacted = [topic("orders", 0, json!({"cleanupPolicy": "Compaction"}))];
     let brokers = &brokers[..1];
     assert!(
@@ -343,6 +358,7 @@ fn a_status_says_who_is_missing_and_who_refuses() {
         .changes
         .is_empty()
     );
+
     let (_, message, _) = says(
         &compacted[0],
         &compacted,
@@ -384,6 +400,7 @@ fn a_status_keeps_its_times_and_has_the_generation() {
             Some(VolumeRetentionPolicy::Retain)
         )
     );
+
     orders.status = Some(first.clone());
     assert_eq!(
         at(&orders, Time("2027-01-01T00:00:00Z".parse().unwrap())),
@@ -428,6 +445,7 @@ fn rules_of_the_definitions() {
         };
         checked.map_or_else(|errors| errors.to_string(), |()| String::new())
     };
+
     let plain = json!({"clusterRef": {"name": "demo"}, "topic": "orders"});
     assert_eq!(refused(plain.clone(), None), "");
     let expiring = |after: &str| json!({"clusterRef": {"name": "demo"}, "topic": "chat", "messageType": "Lite", "liteTopicExpiration": after});
@@ -435,6 +453,7 @@ fn rules_of_the_definitions() {
         assert_eq!(refused(expiring(longest), None), "");
         assert!(refused(expiring(too_long), None).contains("at most 30d"));
     }
+
     for (spec, old, sentence) in [
         (
             json!({"clusterRef": {"name": "demo"}}),
@@ -520,6 +539,7 @@ fn a_quota_replaces_all_limits_and_without_the_field_they_stay() {
     let one = json!({"connections": 9});
     let mut of_topic = None;
     let mut of_user = None;
+
     for (spec, expected) in [
         (json!({"quota": all}), &all),
         (json!({}), &all),
@@ -534,6 +554,7 @@ fn a_quota_replaces_all_limits_and_without_the_field_they_stay() {
         let quota = after.as_user().unwrap().info.quota;
         assert_eq!(json!(quota.unwrap_or_default()), *expected, "{spec}");
     }
+
     // As brokers show it, or each reconcile would send it again.
     assert_eq!(of_user.unwrap().as_user().unwrap().info.quota, None);
 }

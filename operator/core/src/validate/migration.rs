@@ -212,12 +212,14 @@ mod tests {
             let error = validate(&object(mode, broker), &OperatorDefaults::default()).unwrap_err();
             assert!(error.to_string().contains(message), "{error}");
         }
+
         let plain = object("multi-master", json!({}));
         let moving = object("multi-master", json!({"migration": migration}));
         assert!(
             moving.validate_cel_update(&plain).is_err()
                 && plain.validate_cel_update(&moving).is_ok()
         );
+
         let mut too_early = plain.clone();
         let stalled = json!({"type": "Stalled", "status": "True", "reason": "MigrationNotFinished", "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z"});
         too_early.status = serde_json::from_value(json!({"conditions": [stalled]})).unwrap();

@@ -178,6 +178,7 @@ fn names_must_leave_room_for_derived_names() {
         (cel(&fits), problems(&fits)),
         (String::new(), String::new())
     );
+
     let group = crate::names::broker_group(&longest, MAX_GROUPS - 1);
     assert!(group.len() <= 52, "{group}");
     for name in [
@@ -358,6 +359,7 @@ fn owned_keys_are_refused_with_their_owner() {
         ));
         assert!(text.contains(sentence), "{config}: {text}");
     }
+
     let text = problems(&cluster(
         json!({"mode": "single-master", "nameServer": {"config": {"kvConfigPath": "/x"}}}),
     ));
@@ -450,6 +452,7 @@ fn defaults_come_from_the_mode_and_the_installation() {
     );
     assert_eq!(got.broker.image, "reg.example/rc/mqbroker:1.0");
     assert_eq!(got.name_server.image, "reg.example/rc/mqnamesrv:1.0");
+
     let got = validate(&cluster(json!({"mode": "single-master", "image": {"tag": "2.0"}, "broker": {"config": {"shutdownDrainMs": 0}}})), &defaults).unwrap();
     assert_eq!(
         (
@@ -492,6 +495,7 @@ fn what_is_asked_of_pods_and_windows_must_exist() {
     };
     let right = spec("2m-2s-async", "demo-broker-1-1", "America/New_York");
     assert_eq!(problems(&right), "");
+
     for pod in [
         "other-broker-0-0",
         "broker-0",
@@ -504,6 +508,7 @@ fn what_is_asked_of_pods_and_windows_must_exist() {
             "{pod}: {message}"
         );
     }
+
     let message = problems(&spec("2m-2s-async", "demo-broker-0-0", "Berlin"));
     assert!(
         message.contains("there is no time zone \"Berlin\""),
@@ -564,6 +569,7 @@ fn failover_needs_slaves_a_majority_of_name_servers_and_its_keys() {
         }
         refusal
     };
+
     let on = json!({"failover": {}});
     let none = json!({});
     let required = json!({"failover": {"dataDurability": "Required"}});
@@ -577,6 +583,7 @@ fn failover_needs_slaves_a_majority_of_name_servers_and_its_keys() {
         refusal("2m-2s-sync", json!({"config": key}), none.clone()),
         ""
     );
+
     for (mode, broker, name_server, says) in [
         (
             "2m-2s-sync",
@@ -679,6 +686,7 @@ fn both_hold_durations_to_their_ranges() {
     let every = backup(r#""every": X"#);
     let keep = backup(r#""keep": X"#);
     let drill = backup(r#""drill": {"every": X}"#);
+
     for (field, right, wrong, range) in [
         (
             window,

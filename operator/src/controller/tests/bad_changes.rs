@@ -25,6 +25,7 @@ async fn a_wrong_tag_reaches_no_server_even_if_that_is_evicted() {
     );
     assert_eq!(condition(&fake, "demo", "Available").0, "True");
     assert!(fake.evict("demo-namesrv-0"));
+
     reconcile_times(&fake, &context, 4).await;
     assert_eq!(tags(&fake), ["1"; 2]);
     fake.user_applies("demo", single_master("1", json!({})));
@@ -75,6 +76,7 @@ async fn a_key_that_ends_the_start_is_tried_once_for_each_generation() {
         assert_eq!(restarts(&fake), vec!["demo-broker-0-0"; 2 * tries]);
         assert_eq!(fake.get("rocketclusters", "demo").unwrap()["spec"], spec);
     }
+
     fake.user_applies("demo", single_master("1", json!({})));
     converge(&fake, &fake.context(), "demo").await;
     assert_eq!(restarts(&fake).len(), 4);

@@ -60,6 +60,7 @@ async fn stay_until_saved(spec: Value, pods: &[&str], change: impl Fn(&FakeKube)
         "{pods:?}, {spec} to {}",
         fake.get("rocketclusters", "demo").unwrap()["spec"]
     );
+
     reconcile_times(&fake, &context, ROUNDS).await;
     assert_eq!(uids(), before.0, "{case}");
     assert!(volumes_of(&fake, 0).is_superset(&before.1), "{case}");
@@ -70,12 +71,14 @@ async fn stay_until_saved(spec: Value, pods: &[&str], change: impl Fn(&FakeKube)
         assert!(!fake.evict(pod), "a drain ends {pod}: {case}");
     }
     assert_eq!(fake.state().violations, [""; 0], "{case}");
+
     for _ in &pods {
         let message = condition(&fake, "demo", "Degraded").2;
         if save_volume(&fake, &message) {
             reconcile_times(&fake, &context, 6).await;
         }
     }
+
     converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False", "{case}");
     assert!(!volumes_of(&fake, 0).is_disjoint(&before.1), "{case}");
@@ -94,6 +97,7 @@ async fn no_change_of_the_spec_ends_the_pod_that_keeps_the_only_copy() {
     let master = &["broker-0-0"][..];
     let pair = &["broker-0-0", "broker-0-1"][..];
     let larger = broker(json!({"storage": {"size": "2Gi"}, "pod": {"labels": {"a": "b"}}}));
+
     #[rustfmt::skip]
     let cases = [
         ("single-master", &none, master, needs_restart()),
@@ -113,6 +117,7 @@ async fn no_change_of_the_spec_ends_the_pod_that_keeps_the_only_copy() {
         ("dledger", &none, &["broker-0-1", "broker-0-2"], needs_restart()),
         ("dledger", &replicas(5), &["broker-0-3", "broker-0-4"], replicas(3)),
     ];
+
     for (mode, first, pods, change) in cases {
         let changed = spec(mode, &[first, &change]);
         let apply = |fake: &FakeKube| fake.user_applies("demo", changed.clone());

@@ -328,6 +328,7 @@ async fn a_service_is_lent_only_to_the_member_that_was_watched() {
         let mut service = fake.get("services", "demo-broker-0-0").unwrap();
         service["spec"]["selector"]["statefulset.kubernetes.io/pod-name"].take()
     };
+
     // The leader of the other group gets the IP of a follower.
     let pods = ["demo-broker-0-1", "demo-broker-1-0"];
     let ips = pods.map(|pod| fake.get("pods", pod).unwrap()["status"]["podIP"].take());
@@ -335,6 +336,7 @@ async fn a_service_is_lent_only_to_the_member_that_was_watched() {
         fake.edit("pods", pod, |pod| pod["status"]["podIP"] = ip);
     }
     assert_eq!(selected().await, "demo-broker-0-0");
+
     fake.state()
         .elected
         .get_mut("demo-broker-0")

@@ -64,12 +64,14 @@ async fn a_hundred_idle_clusters_cost_less_than_a_request_a_second() {
     for name in &names {
         reconcile_once(&fake, &context, name).await.unwrap();
     }
+
     let calls = || {
         let state = fake.state();
         (state.reads, state.writes.len())
     };
     let before = calls();
     let begun = tokio::time::Instant::now();
+
     while begun.elapsed() < Duration::from_secs(3_600) {
         tokio::time::advance(snapshot_cache::MAX_AGE).await;
         for name in &names {
@@ -77,6 +79,7 @@ async fn a_hundred_idle_clusters_cost_less_than_a_request_a_second() {
             assert_eq!(next, Action::requeue(RESYNC_INTERVAL), "{name}");
         }
     }
+
     let after = calls();
     assert_eq!(after.1, before.1, "{:?}", fake.state().writes.last());
     let requests = (after.0 - before.0) as f64;
@@ -110,6 +113,7 @@ async fn clusters_that_cannot_be_reached_delay_no_other() {
     let context = Arc::new(context);
     let small = json!({"mode": "single-master"});
     let names: Vec<String> = (0..UNREACHABLE).map(|n| format!("lost{n}x")).collect();
+
     for name in names.iter().map(String::as_str).chain(["demo"]) {
         fake.user_applies(name, small.clone());
         for _ in 0..3 {
@@ -117,6 +121,7 @@ async fn clusters_that_cannot_be_reached_delay_no_other() {
             fake.tick();
         }
     }
+
     fake.state().unreachable = names.iter().cloned().collect();
     let begun = tokio::time::Instant::now();
     let lost = names
@@ -129,6 +134,7 @@ async fn clusters_that_cannot_be_reached_delay_no_other() {
     let (lost, took) = future::join(future::join_all(lost), healthy).await;
     assert!(lost.iter().all(Result::is_ok));
     assert!(took < Duration::from_secs(1), "{took:?}");
+
     // They do not wait for each other either.
     assert!(
         begun.elapsed() < Duration::from_secs(10),

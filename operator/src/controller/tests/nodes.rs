@@ -116,6 +116,7 @@ async fn one_command_heals_broker_and_name_server_of_a_lost_node() {
         let mut kept = claims(&fake);
         kept.remove(&format!("data-{broker}"));
         fake.lose_node_of(&[broker, "demo-namesrv-1"]);
+
         // A change that waits for the lost pods does not keep them waiting in turn.
         let mut changed = spec.clone();
         changed["broker"]["config"]["flushDiskType"] = json!("SYNC_FLUSH");
@@ -130,6 +131,7 @@ async fn one_command_heals_broker_and_name_server_of_a_lost_node() {
             assert_eq!(condition(&fake, "demo", "Degraded").1, "RebuildRefused");
             assert_eq!(restarts(&fake), [""; 0]);
         }
+
         apply_remedy(&fake, &message);
         converge(&fake, &context, "demo").await;
         assert_eq!(condition(&fake, "demo", "Ready").0, "True");
@@ -171,6 +173,7 @@ async fn the_status_names_the_node_and_the_zone_whose_loss_stops_all_sends() {
         told("SurvivesNodeLoss"),
         "False SendsStop: without node/b1, no group takes sends; without node/a1, broker-0 takes no sends; without node/c1, broker-1 takes no sends"
     );
+
     place(&fake, ["a1", "b1", "c1", "b2", "a1", "c1"]).await;
     assert!(told("SurvivesNodeLoss").starts_with("True OtherGroupsTakeSends"));
     assert!(told("SurvivesZoneLoss").starts_with("False SendsStop: without zone/b,"));

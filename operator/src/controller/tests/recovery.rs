@@ -32,15 +32,18 @@ async fn a_node_port_that_is_taken_holds_nothing_else_back() {
         }
     };
     run(&spec, 20).await;
+
     assert_eq!((restarts(&fake).len(), fake.names("pods").len()), (4, 5));
     let (_, reason, message) = condition(&fake, "demo", "Degraded");
     assert_eq!(reason, "ObjectRefused");
     assert!(message.contains("firstPort in spec.listeners"), "{message}");
+
     // Clients outside are not sent to the owner of the port.
     let brokers = fake.get("rocketclusters", "demo").unwrap()["status"]["brokers"].take();
     assert!(
         brokers[0]["listenerAddresses"].is_null() && brokers[1]["listenerAddresses"].is_object()
     );
+
     spec["hibernated"] = json!(true);
     run(&spec, 1).await;
     assert_eq!(fake.names("pods"), [""; 0]);

@@ -130,23 +130,27 @@ async fn a_group_goes_when_its_messages_are_read_and_its_topics_are_elsewhere() 
             let set = fake.get("statefulsets", set).unwrap();
             set["spec"]["persistentVolumeClaimRetentionPolicy"].clone()
         };
+
         fake.user_applies("demo", with_groups(mode, 1));
         reconcile_repeatedly(&fake, &context).await;
         assert_eq!(topics(&fake, 0), ["only-here"]);
         assert_eq!(permission(&fake, "demo-broker-2-0"), "4");
         assert_eq!(permission(&fake, "demo-broker-1-0"), "6");
         assert_eq!(volumes("demo-broker-2")["whenDeleted"], "Retain");
+
         let (truth, reason, message) = condition(&fake, "demo", "Progressing");
         assert_eq!((truth.as_str(), reason.as_str()), ("True", "ScalingIn"));
         assert_eq!(
             message,
             "broker-2 takes no new messages and will be removed when the rest is read; waiting: consumers are reading (billing)"
         );
+
         let row = fake.get("rocketclusters", "demo").unwrap()["status"]["scaleIn"].clone();
         assert_eq!(
             (&row["group"], &row["step"], &row["messages"]),
             (&json!("broker-2"), &json!("Draining"), &json!(1300))
         );
+
         // The user changes their mind, and then again.
         fake.user_applies("demo", with_groups(mode, 3));
         converge(&fake, &context, "demo").await;
@@ -154,6 +158,7 @@ async fn a_group_goes_when_its_messages_are_read_and_its_topics_are_elsewhere() 
         fake.user_applies("demo", with_groups(mode, 1));
         reconcile_repeatedly(&fake, &context).await;
         assert!(fake.get("statefulsets", "demo-broker-2").is_some());
+
         unread(&fake, 2, "billing", 0, true);
         converge(&fake, &context, "demo").await;
         assert_eq!(
@@ -165,6 +170,7 @@ async fn a_group_goes_when_its_messages_are_read_and_its_topics_are_elsewhere() 
                 .iter()
                 .all(|name| !name.contains("broker-2"))
         );
+
         let status = &fake.get("rocketclusters", "demo").unwrap()["status"];
         assert_eq!(
             (&status["groups"], &status["scaleIn"]),
@@ -198,6 +204,7 @@ async fn consumers_that_are_offline_are_named_until_the_user_gives_them_up() {
     fake.user_applies("demo", with_groups("multi-master", 1));
     reconcile_repeatedly(&fake, &context).await;
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
+
     fake.edit("rocketclusters", "demo", |object| {
         object["status"]["scaleIn"]["progressed"] = json!("2020-01-01T00:00:00Z");
     });
@@ -213,6 +220,7 @@ async fn consumers_that_are_offline_are_named_until_the_user_gives_them_up() {
         "{message}"
     );
     assert_eq!(kstatus(&fake, "demo"), "Failed");
+
     let mut spec = with_groups("multi-master", 1);
     spec["broker"]["scaleIn"] = json!({"ignoredConsumerGroups": ["reports"]});
     fake.state().stores.given_up.insert("reports".to_owned());
@@ -242,6 +250,7 @@ async fn a_group_without_its_master_is_a_trouble_until_the_user_gives_it_up() {
         object["status"]["scaleIn"]["progressed"] = json!("2020-01-01T00:00:00Z");
     });
     reconcile_once(&fake, &context, "demo").await.unwrap();
+
     let (truth, _, message) = condition(&fake, "demo", "Degraded");
     assert_eq!(truth, "True");
     assert!(
@@ -249,11 +258,13 @@ async fn a_group_without_its_master_is_a_trouble_until_the_user_gives_it_up() {
             && message.contains("name broker-1 in spec.broker.scaleIn.lostBrokerGroups"),
         "{message}"
     );
+
     let given_up = json!({"lostBrokerGroups": ["broker-1"]});
     fake.user_applies("demo", spec(1, given_up));
     reconcile_repeatedly(&fake, &context).await;
     backdate_absence(&fake, last);
     reconcile_once(&fake, &context, "demo").await.unwrap();
+
     // For the user this is scaling, so the volumes stay.
     let set = fake.get("statefulsets", last).unwrap();
     let policy = &set["spec"]["persistentVolumeClaimRetentionPolicy"];
@@ -287,6 +298,7 @@ async fn a_draining_group_survives_a_restart_despite_an_old_lost_entry() {
         fake.user_applies("demo", spec(1));
         reconcile_repeatedly(&fake, &context).await;
         let last = "demo-broker-1";
+
         for pod in fake
             .names("pods")
             .iter()
@@ -294,11 +306,13 @@ async fn a_draining_group_survives_a_restart_despite_an_old_lost_entry() {
         {
             fake.remove("pods", pod);
         }
+
         reconcile_once(&fake, &context, "demo").await.unwrap();
         assert!(fake.get("statefulsets", last).is_some(), "{mode}");
         backdate_absence(&fake, last);
         reconcile_repeatedly(&fake, &context).await;
         assert!(fake.get("statefulsets", last).is_some(), "{mode}");
+
         unread(&fake, 1, "billing", 0, true);
         converge(&fake, &context, "demo").await;
         assert_eq!(fake.get("statefulsets", last), None);

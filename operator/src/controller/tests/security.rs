@@ -232,6 +232,7 @@ async fn another_tls_secret_is_verified_before_any_pod_changes() {
         );
         assert_eq!(restarts(&fake), [""; 0]);
     }
+
     fake.insert("secrets", good);
     converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
@@ -251,6 +252,7 @@ async fn every_pod_enforces_tls_while_the_secret_changes() {
                 .into_iter()
                 .map(|pod| fake.get("pods", &pod).unwrap()["spec"].take())
         };
+
         for _ in 0..MAX_RECONCILES {
             if reconcile_once(&fake, &context, "demo").await.unwrap()
                 == Action::requeue(RESYNC_INTERVAL)
@@ -264,6 +266,7 @@ async fn every_pod_enforces_tls_while_the_secret_changes() {
                 }
             }
         }
+
         for spec in pod_specs() {
             let tls = operator_core::build::tls_of(&serde_json::from_value(spec).unwrap()).unwrap();
             assert_eq!(
@@ -272,6 +275,7 @@ async fn every_pod_enforces_tls_while_the_secret_changes() {
             );
         }
     }
+
     let state = fake.state();
     assert_eq!((state.worst, state.violations.len()), (1, 0));
 }
@@ -320,6 +324,7 @@ async fn the_ca_is_renewed_without_a_restart_however_that_begins_and_wherever_it
                 }
             }
         }
+
         let mut versions = vec![secret(&fake, OWN_TLS)];
         for round in 0..12 {
             // Each write of a Secret fails at some time.
@@ -327,6 +332,7 @@ async fn the_ca_is_renewed_without_a_restart_however_that_begins_and_wherever_it
             reconcile_once(&fake, &context, "demo").await.ok();
             versions.push(secret(&fake, OWN_TLS));
         }
+
         versions.dedup();
         // Servers get a changed Secret at different times.
         for pair in versions.windows(2) {
@@ -335,6 +341,7 @@ async fn the_ca_is_renewed_without_a_restart_however_that_begins_and_wherever_it
                 "{cause}"
             );
         }
+
         let first = &versions[0];
         let last = &versions[versions.len() - 1];
         assert!(!accepts(last, first), "{cause}: {}", versions.len());
@@ -420,6 +427,7 @@ async fn the_certificate_follows_the_host_for_clients_outside() {
         let ByteString(der) = serde_json::from_value(json!(text)).unwrap();
         der.windows(host.len()).any(|part| part == host.as_bytes())
     };
+
     for (host, name) in [
         ("mq.example.org", "mq.example.org"),
         ("b-{name}.example.org", "*.example.org"),

@@ -43,6 +43,7 @@ fn families() -> [Vec<Value>; 5] {
     ));
     let mut fixed = sync.clone();
     let mut pair = sync.clone();
+
     fixed["broker"].as_object_mut().unwrap().remove("failover");
     fixed["nameServer"]["replicas"] = json!(2);
     pair["broker"]["replicasPerGroup"] = json!(2);
@@ -51,6 +52,7 @@ fn families() -> [Vec<Value>; 5] {
     let not_sync = example(include_str!(
         "../../../../examples/2m-2s-async-failover.yaml"
     ));
+
     [
         vec![sync, fixed, pair, not_sync],
         vec![
@@ -116,6 +118,7 @@ async fn one_run(family: &[ReferenceCluster], dice: &mut Rng) -> Result<(), Stri
     });
     let mut context = fake.context();
     let mut seen = 0;
+
     for _ in 0..DISTURBED {
         if dice.below(8) == 0 {
             last = dice.below(family.len());
@@ -127,9 +130,11 @@ async fn one_run(family: &[ReferenceCluster], dice: &mut Rng) -> Result<(), Stri
                 annotate(&fake, &pods[dice.below(pods.len())], REBUILD, "true");
             }
         }
+
         let object = fake.seen_by_watch("demo", &mut seen);
         let object: RocketClusterParseResult =
             serde_json::from_value(object).map_err(|e| e.to_string())?;
+
         // An error has its effect in the next reconcile.
         let _ = reconcile(Arc::new(object), context.clone()).await;
         if let Some(chaos) = fake.state().chaos.as_mut().filter(|chaos| chaos.dead) {
@@ -138,17 +143,20 @@ async fn one_run(family: &[ReferenceCluster], dice: &mut Rng) -> Result<(), Stri
         }
         fake.tick();
     }
+
     fake.state().chaos = None;
     converge(&fake, &fake.context(), "demo").await;
     withdraw_refused(&fake)?;
     converge(&fake, &fake.context(), "demo").await;
     let got = fake.normalized_objects();
     let end = &family[last].end;
+
     for (name, object) in end {
         if got.get(name) != Some(object) {
             return Err(format!("{name} is {:#?}, not {object:#}", got.get(name)));
         }
     }
+
     let extra: Vec<&String> = got.keys().filter(|name| !end.contains_key(*name)).collect();
     let state = fake.state();
     match (&extra[..], &state.violations[..], state.worst_of_group) {
@@ -180,6 +188,7 @@ fn withdraw_refused(fake: &FakeKube) -> Result<(), String> {
             return Err(format!("{pod} did not get an empty volume"));
         }
     }
+
     Ok(())
 }
 
@@ -196,6 +205,7 @@ fn any_run_ends_as_asked_whatever_disturbs_the_operator() {
             .build();
         runtime.unwrap()
     };
+
     let all: Vec<Vec<ReferenceCluster>> = runtime().block_on(async {
         let mut all = Vec::new();
         for specs in families() {
@@ -207,6 +217,7 @@ fn any_run_ends_as_asked_whatever_disturbs_the_operator() {
         }
         all
     });
+
     let next = AtomicU64::new(seeds.start);
     let works = || {
         let runtime = runtime();

@@ -46,6 +46,7 @@ async fn no_controller_writes_while_offsets_and_lags_move() {
             "RocketBackup",
         ];
         let plural = |kind: &str| format!("{}s", kind.to_lowercase());
+
         for kind in kinds {
             let object = json!({
                 "apiVersion": "rocketcluster.io/v1beta1", "kind": kind, "spec": {"clusterRef": {"name": "demo"}},
@@ -53,6 +54,7 @@ async fn no_controller_writes_while_offsets_and_lags_move() {
             });
             fake.insert(&plural(kind), object);
         }
+
         let mut writes = Vec::new();
         for round in 1..=12_i64 {
             {
@@ -73,6 +75,7 @@ async fn no_controller_writes_while_offsets_and_lags_move() {
                 writes.extend(written.concat());
             }
         }
+
         assert_eq!(writes, [""; 0], "{mode}");
         for kind in kinds {
             let status = fake.get(&plural(kind), "orders").unwrap()["status"].take();

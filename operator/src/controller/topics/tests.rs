@@ -141,6 +141,7 @@ impl MetadataAdmin for FakeMetadataAdmin {
                 why: "no".to_owned(),
             });
         }
+
         let done = self.answer(broker, |table| {
             for change in changes {
                 self.record_write(format!("{} {}", change.broker, change.name));
@@ -257,6 +258,7 @@ async fn a_deleted_user_does_not_return_with_a_group() {
     let labels = json!({"rocketcluster.io/cluster": "demo"});
     let claim = json!({"metadata": {"name": "data-demo-broker-1-0", "labels": labels}});
     fake.insert("persistentvolumeclaims", claim);
+
     let mut removed = Value::Null;
     fake.edit("rocketclusters", "demo", |o| {
         removed = o["status"]["brokerGroups"]
@@ -268,6 +270,7 @@ async fn a_deleted_user_does_not_return_with_a_group() {
     reconcile_once(&fake, &shared).await.unwrap();
     let has_user = |broker: &str| memory.has(broker).contains(&"app=null".to_owned());
     assert!(!has_user("a") && has_user("b"));
+
     fake.edit("rocketclusters", "demo", |o| {
         o["status"]["brokerGroups"]
             .as_array_mut()
@@ -346,6 +349,7 @@ async fn a_broker_that_was_down_gets_the_change_later() {
         "False WaitsForBrokers"
     );
     assert_eq!((memory.has("a").len(), memory.has("b").len()), (1, 0));
+
     memory.away.lock().unwrap().clear();
     assert_eq!(
         reconcile_once(&fake, &shared).await.unwrap(),
@@ -375,6 +379,7 @@ async fn what_was_deleted_while_nobody_looked_is_found() {
         reconcile_once(&fake, &later).await.unwrap(),
         Action::requeue(STALLED_REQUEUE_INTERVAL)
     );
+
     memory.away.lock().unwrap().clear();
     reconcile_once(&fake, &later).await.unwrap();
     assert_eq!(memory.has("a"), ["kept=1", "unmanaged=1"]);
@@ -587,6 +592,7 @@ async fn a_user_gets_a_secret_and_goes_with_its_object() {
 async fn a_secret_of_somebody_else_is_not_used() {
     let (fake, memory, shared) = setup();
     with_users(&fake, &shared).await;
+
     // The username is `postgres`.
     let other = json!({"metadata": {"name": "db", "namespace": "shop"}, "data": {"username": "cG9zdGdyZXM=", "password": "eA=="}});
     fake.insert("secrets", other);
@@ -597,6 +603,7 @@ async fn a_secret_of_somebody_else_is_not_used() {
         json!({"clusterRef": {"name": "demo"}, "bindingSecretRef": {"name": "db"}}),
     );
     reconcile_once(&fake, &shared).await.unwrap();
+
     assert_eq!(
         ready(&fake, "rocketusers", "billing"),
         "False SecretNotUsable"
@@ -625,6 +632,7 @@ async fn nothing_is_deleted_while_restored_objects_arrive() {
             json!({"clusterRef": {"name": "demo"}}),
         ),
     ];
+
     // Restore tools drop owner references, keep them, or rewrite them.
     for owner in [None, Some("uid-of-demo"), Some("restored")] {
         let (old, memory, before) = setup();
@@ -714,12 +722,14 @@ async fn a_user_that_is_created_again_gets_a_new_secret_and_password() {
                 o["metadata"]["uid"] = json!("second")
             });
             reconcile_once(&fake, &shared).await.unwrap();
+
             assert_eq!(ready(&fake, "rocketusers", object), "True AsAsked");
             assert_ne!(
                 effective_password(&fake, &memory, USER_SECRET),
                 old,
                 "{object} {collected} {reconciled}"
             );
+
             let secret = fake.get("secrets", USER_SECRET).unwrap();
             assert_eq!(secret["metadata"]["ownerReferences"][0]["uid"], "second");
         }

@@ -412,6 +412,7 @@ mod tests {
         let page = page(&table, &reports);
         assert_eq!((page.brokers, page.answering), (3, 1));
         assert_eq!(page.in_per_second, None, "the other master is unknown");
+
         let master = &page.groups[0].brokers[0];
         assert_eq!(master.in_per_second, Some(12.5));
         assert_eq!(master.log_bytes, Some(9_007_199_254_740_993));

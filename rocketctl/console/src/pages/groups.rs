@@ -159,6 +159,7 @@ mod tests {
         assert_eq!((found.lag, found.lag_ms), (Some(60), Some(7_000)));
         assert_eq!(found.lag_change, Some(-2.0));
         assert_eq!(found.gone_in_ms, Some(30_000));
+
         let queues = queues([&known].into_iter());
         assert_eq!((queues[0].lag_percent, queues[1].lag_percent), (60, 0));
         // One broker is silent: the sum is unknown.

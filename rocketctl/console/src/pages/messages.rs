@@ -325,18 +325,21 @@ mod tests {
             (long.form, long.cut, long.text.chars().count()),
             ("text", true, 50)
         );
+
         let binary = body(&message(&[0xff, 0, b'a']), "", MAX_DISPLAY_BYTES);
         assert_eq!(
             (binary.form, binary.binary, binary.cut),
             ("hex", true, false)
         );
         assert!(binary.text.starts_with("00000000  ff 00 61 ") && binary.text.ends_with(" ··a\n"));
+
         let odd = body(
             &message("a\u{1b}[31m\u{202e}b".as_bytes()),
             "",
             MAX_DISPLAY_BYTES,
         );
         assert_eq!(odd.text, "a\u{241b}[31m\u{fffd}b");
+
         let mut damaged = message(b"no zlib");
         damaged.sys_flag = 1;
         assert_eq!(body(&damaged, "", MAX_DISPLAY_BYTES).form, "unreadable");

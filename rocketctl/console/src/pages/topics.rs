@@ -223,6 +223,7 @@ mod tests {
         assert_eq!((queues[3].rate_percent, queues[0].rate_percent), (100, 1));
         assert_eq!((queues[1].backlog, queues[0].backlog), (Some(7), None));
         assert_eq!(hot(&queues).as_deref(), Some("a 3"));
+
         let [a, b] = ["a".to_owned(), "b".to_owned()];
         assert_eq!(sums([&a].into_iter(), &stats).messages, Some(1_030));
         let partly = sums([&a, &b].into_iter(), &stats);

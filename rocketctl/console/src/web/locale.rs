@@ -288,17 +288,20 @@ mod tests {
                 missing.push(text.to_owned());
             }
         };
+
         for (_, template) in TEMPLATES {
             for (end, _) in template.match_indices("\"|t") {
                 let begin = template[..end].rfind('"').unwrap() + 1;
                 check(&template[begin..end]);
             }
         }
+
         for texts in health::Reason::ALL.iter().map(|r| r.description()) {
             check(texts.template);
             check(texts.impact);
             check(texts.remedy);
         }
+
         admin::DIAGNOSIS_TEXTS.iter().for_each(|text| check(text));
         for state in admin::MessageConsumptionState::ALL {
             check(state.text());

@@ -441,6 +441,7 @@ mod tests {
         let response = stream_results(visit, &route, page, wanted);
         let page = to_bytes(response.into_body(), usize::MAX).await.unwrap();
         let page = String::from_utf8(page.to_vec()).unwrap();
+
         let parts = [
             "<!doctype html>",
             concat!("RocketCluster <small>", env!("CARGO_PKG_VERSION")),

@@ -366,6 +366,7 @@ mod tests {
     fn a_user_with_many_sessions_ends_only_their_own() {
         let start = Instant::now();
         let names: Vec<String> = (0..MAX_SESSIONS).map(|n| n.to_string()).collect();
+
         // Earlier sessions were used earlier. The first one is that of a quiet user.
         let sessions = |count: usize, busy: usize| -> Vec<(&str, &str, Instant)> {
             let user = |n: usize| {
@@ -380,6 +381,7 @@ mod tests {
         };
         let below = sessions(100, MAX_SESSIONS_PER_USER - 1);
         assert_eq!(session_to_end(&below, "busy"), None);
+
         let at_limit = sessions(100, MAX_SESSIONS_PER_USER);
         assert_eq!(session_to_end(&at_limit, "busy"), Some("1"));
         assert_eq!(session_to_end(&at_limit, "other"), None);

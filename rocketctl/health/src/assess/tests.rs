@@ -25,6 +25,7 @@ fn healthy() -> ClusterObservation {
         }),
         backup_error: None,
     };
+
     ClusterObservation {
         name_servers: vec![name_server("n0"), name_server("n1")],
         broker_groups: vec![BrokerGroupObservation {

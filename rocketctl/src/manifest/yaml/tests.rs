@@ -170,6 +170,7 @@ fn a_value_is_what_kubectl_sends() {
             wrong.push(format!("{written}: {read:?}, kubectl sends {sent}"));
         }
     }
+
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
@@ -213,6 +214,7 @@ fn documents_are_what_kubectl_sends() {
         let read = documents(text).map(Value::Array);
         assert_eq!(read, Ok(sent), "{text}");
     }
+
     for refused in [
         "a:\n\tb: 1\n",
         "null: 4\n",

@@ -75,6 +75,7 @@ async fn serve(
         while body.data().await.transpose()?.is_some() {}
         return Ok(());
     }
+
     let mut bytes = BytesMut::new();
     while let Some(part) = body.data().await.transpose()? {
         body.flow_control().release_capacity(part.len())?;
@@ -82,6 +83,7 @@ async fn serve(
     }
     let bytes = bytes.freeze().slice(PREFIX..);
     let mut broker = broker.borrow_mut();
+
     match method {
         "SendMessage" => {
             broker.log.write_all(&bytes)?;

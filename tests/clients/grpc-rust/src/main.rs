@@ -46,6 +46,7 @@ fn create(name: &str, kind: &str) -> Outcome<String> {
             ]
             .concat(),
         )?;
+
         let mut length = [0; 4];
         connection.read_exact(&mut length)?;
         let mut answer = vec![0; u32::from_be_bytes(length) as usize];
@@ -55,6 +56,7 @@ fn create(name: &str, kind: &str) -> Outcome<String> {
             return Err(answer.into());
         }
     }
+
     Ok(topic)
 }
 
@@ -95,6 +97,7 @@ async fn receive(topic: &str, tags: &str, count: usize) -> Outcome<Vec<MessageVi
     let filter = FilterExpression::new(FilterType::Tag, tags);
     let mut found = Vec::new();
     let mut last = Instant::now();
+
     while found.len() < count {
         if last.elapsed() > PATIENCE {
             return Err(format!("{} of {count} messages came", found.len()).into());
@@ -115,6 +118,7 @@ async fn receive(topic: &str, tags: &str, count: usize) -> Outcome<Vec<MessageVi
             last = Instant::now();
         }
     }
+
     consumer.shutdown().await?;
     Ok(found)
 }
@@ -168,6 +172,7 @@ async fn batch() -> Outcome {
                 .build()?,
         );
     }
+
     let receipts = producer.batch_send(messages).await?;
     let ids: BTreeSet<String> = receipts
         .iter()
@@ -176,6 +181,7 @@ async fn batch() -> Outcome {
     same(ids.len(), 10)?;
     producer.shutdown().await?;
     let found = receive(&topic, "*", 10).await?;
+
     same(
         found
             .iter()
@@ -217,6 +223,7 @@ async fn delayed() -> Outcome {
         bodies(&receive(&topic, "*", 1).await?),
         vec!["late".to_owned()],
     )?;
+
     if now().as_secs() < due {
         Err("the message came too early".into())
     } else {
@@ -231,6 +238,7 @@ async fn transactions() -> Outcome {
     let commit = Box::new(|_, _| TransactionResolution::COMMIT);
     let mut producer = Producer::new_transaction_producer(settings, options(), commit)?;
     producer.start().await?;
+
     for body in ["committed", "rolled back", "asked"] {
         let message = MessageBuilder::transaction_message_builder(&topic, body.as_bytes().to_vec())
             .build()?;
@@ -241,6 +249,7 @@ async fn transactions() -> Outcome {
             _ => {}
         }
     }
+
     let mut found = bodies(&receive(&topic, "*", 2).await?);
     found.sort();
     same(found, vec!["asked".to_owned(), "committed".to_owned()])?;

@@ -72,6 +72,7 @@ pub fn run_seeds(seeds: Range<u64>, history: fn(u64)) {
             });
         }
     });
+
     let failures = failures.into_inner().unwrap();
     if let Some((seed, log)) = failures.first_key_value() {
         println!("{log}");
@@ -122,6 +123,7 @@ fn enter(history: fn(u64)) -> String {
     limit.current = Some(MAX_OPEN_FILES.min(limit.maximum.unwrap_or(u64::MAX)));
     setrlimit(Resource::Nofile, limit).unwrap();
     IS_SEEDED.store(true, Ordering::Relaxed);
+
     // A new thread has not drawn its hash keys yet.
     thread::spawn(move || {
         fastrand::seed(seed);

@@ -38,6 +38,7 @@ impl SimulatedServer {
             shutdown().await;
             own.kill();
         });
+
         Handle::current().block_on(has_started).unwrap();
         Self {
             process,

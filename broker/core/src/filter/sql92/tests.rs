@@ -64,6 +64,7 @@ fn what_upstream_never_delivers_is_delivered_when_the_expression_asks_for_it() {
     ] {
         assert_eq!(result(expression, message), "delivered", "{expression}");
     }
+
     for (expression, message) in [
         ("id > 9223372036854775807", "id=9223372036854775807"),
         ("id > 9007199254740992.0", "id=9007199254740992"),
@@ -112,6 +113,7 @@ fn length_depth_and_names_are_bounded() {
             SqlSyntaxError::TooDeep
         );
     }
+
     let many = |count: usize| {
         let terms: Vec<_> = (0..count).map(|at| format!("n{at} = '{at}'")).collect();
         terms.join(" OR ")
@@ -122,6 +124,7 @@ fn length_depth_and_names_are_bounded() {
         SqlExpression::parse(&many(257)).unwrap_err(),
         SqlSyntaxError::TooManyNames
     );
+
     let long = format!("a = '{}'", "x".repeat(1 << 17));
     assert!(matches!(
         SqlExpression::parse(&long),
@@ -223,6 +226,7 @@ impl ReferenceCondition {
             let (whole, tenth) = text.split_once('.').unwrap_or((text, "0"));
             format!("{whole}{tenth}").parse().ok()
         };
+
         match self {
             Self::Number(name, operator, value) => {
                 from(number(name).map(|found| match *operator {
@@ -283,6 +287,7 @@ fn term() -> impl Strategy<Value = ReferenceCondition> {
         (name(), word(), any::<bool>())
             .prop_map(|(name, part, not)| ReferenceCondition::Contains(name, part, not)),
     ];
+
     leaf.prop_recursive(4, 24, 2, |inner| {
         let two = (inner.clone(), inner.clone());
         prop_oneof![

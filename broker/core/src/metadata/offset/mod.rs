@@ -1030,6 +1030,7 @@ mod tests {
             manager.groups_of_topic("T"),
             BTreeSet::from(["G".to_owned(), "H".to_owned()])
         );
+
         let config_writer = ConfigFileWriter::start().unwrap();
         manager.persist(&config_writer);
         assert!(config_writer.flush());
@@ -1078,6 +1079,7 @@ mod tests {
         ] {
             manager.commit(group, topic, queue, offset);
         }
+
         let known = |topic: &str, queue| match (topic, queue) {
             ("T", 0) => Some(10),
             ("T", 1) => None,
@@ -1088,11 +1090,13 @@ mod tests {
         assert_eq!(manager.query("H", "T", 0), Some(5));
         assert_eq!(manager.query("G", "%RETRY%G", 0), Some(0));
         assert!(manager.is_unchecked("T", 1) && !manager.is_unchecked("T", 0));
+
         manager.report_queue_end("T", 1, 40);
         assert_eq!(manager.query("G", "T", 1), Some(40));
         manager.commit("G", "T", 1, 60);
         manager.report_queue_end("T", 1, 40);
         assert_eq!(manager.query("G", "T", 1), Some(60));
+
         // Messages that arrived and were consumed since the end was requested.
         let known = |topic: &str, queue| {
             if (topic, queue) == ("T", 1) {
@@ -1103,6 +1107,7 @@ mod tests {
         };
         manager.correct(known, |_, _| {});
         assert_eq!(manager.query("G", "T", 1), Some(61));
+
         manager.commit("G", "T", 1, 60);
         manager.correct(|_, _| None, |_, _| {});
         manager.cancel_correction();

@@ -1026,6 +1026,7 @@ mod tests {
         ] {
             assert_eq!(validate_config(&topic(served)), Ok(()), "{served:?}");
         }
+
         let sentence = validate_config(&topic(("queue.type", "BatchCQ")))
             .unwrap_err()
             .to_string();
@@ -1129,6 +1130,7 @@ mod tests {
         assert_eq!(topics.delete("%RETRY%g"), Ok(true));
         assert_eq!(topics.delete("%RETRY%g"), Ok(false));
         assert!(fixture.config_writer.flush());
+
         let counter = topics.table().version().counter;
         let again = fixture.load();
         assert_eq!(

@@ -323,6 +323,7 @@ mod tests {
             is_first_in_queue: true,
             links: LightQueueSkipListLinks::from_slice(&[1, 2, 3]),
         };
+
         let queue = "q".repeat(MAX_TOPIC);
         for change in [
             LightQueueJournalPayload::Unit(unit),

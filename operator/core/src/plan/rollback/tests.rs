@@ -152,12 +152,14 @@ fn a_group_that_no_longer_passes_its_send_check_is_rolled_back_after_a_minute() 
         reconcile(&cluster, &mut observed).restarts()[0].pod,
         "demo-broker-1-0"
     );
+
     check(&mut observed, Err("FLUSH_DISK_TIMEOUT".to_owned()));
     for (second, expected) in [(0, &[][..]), (59, &[]), (60, &[RefusalReason::RolledBack])] {
         observed.now = Timestamp::from_second(second).unwrap();
         let plan = reconcile(&cluster, &mut observed);
         assert_eq!((reasons(&plan), plan.disruption), (expected.to_vec(), None));
     }
+
     assert_eq!(
         reconcile(&cluster, &mut observed).restarts()[0].pod,
         "demo-broker-0-0"

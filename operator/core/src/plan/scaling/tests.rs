@@ -137,6 +137,7 @@ fn what_only_the_last_group_has_is_created_elsewhere_before_it_is_closed() {
         assert_eq!(permission(&next, "demo-broker-2-0"), !expected.is_empty());
         assert!(permission(&next, "demo-broker-1-0"));
     }
+
     // Nothing is decided before all masters have answered.
     let silent = plan(&two, &observed(&three, &[&["a:4"], &["a:4"]]));
     assert_eq!(removal(&silent), (ScaleInStep::MovingTopics, 3));
@@ -187,6 +188,7 @@ fn a_broker_is_fenced_or_restarted_only_after_another_has_opened() {
             .unwrap()
             .ends_with("when broker-0 takes messages")
     );
+
     server(&mut seen, 0).values.clear();
     let next = plan(&swapped, &seen);
     assert_eq!((next.configure.len(), next.restarts().len()), (1, 1));
@@ -249,6 +251,7 @@ fn a_closed_group_goes_when_everything_is_read() {
         quiet_ms: QUIET_MS,
         ..UnreadMessages::default()
     };
+
     let of_group = |name: &str, online: bool| UnreadMessages {
         groups: vec![UnreadByGroup {
             group: name.to_owned(),
@@ -257,6 +260,7 @@ fn a_closed_group_goes_when_everything_is_read() {
         }],
         ..quiet.clone()
     };
+
     let of_topic = |name: &str| UnreadMessages {
         topics: BTreeMap::from([(name.to_owned(), 3)]),
         ..quiet.clone()
@@ -310,17 +314,20 @@ fn a_closed_group_goes_when_everything_is_read() {
                 expected
             );
         }
+
         assert_eq!(
             ScaleInBlockingBacklog(unread.clone()).is_stuck(),
             is_stuck,
             "{unread:?}"
         );
     }
+
     // It also stays while a broker of it still takes messages,
     server(&mut seen, 2).unread = Some(quiet.clone());
     let values = std::mem::take(&mut server(&mut seen, 2).values);
     let next = plan(&groups(2, json!({})), &seen);
     assert_eq!(removal(&next), (ScaleInStep::Draining, 3));
+
     server(&mut seen, 2).values = values;
     // while its master does not tell, or when a topic was created only there meanwhile.
     server(&mut seen, 2).unread = None;
@@ -328,6 +335,7 @@ fn a_closed_group_goes_when_everything_is_read() {
         removal(&plan(&groups(2, json!({})), &seen)),
         (ScaleInStep::Draining, 3)
     );
+
     server(&mut seen, 2).unread = Some(quiet);
     server(&mut seen, 2).inventory = Some(Arc::new(inventory(&["a:4", "late:1"])));
     let next = plan(&groups(2, json!({})), &seen);
@@ -582,6 +590,7 @@ fn lists_of_order_topics_follow_the_groups() {
         let got = corrected_order_conf(list, leaving, &queues(others));
         assert_eq!(got.as_deref(), expected, "{list} without {leaving:?}");
     }
+
     let three = groups(3, json!({}));
     let two = groups(2, json!({"rebalanceTopics": ["k"]}));
     let mut seen = observed(&three, &[&["!k:4"], &["!k:4"], &["!k:4"]]);

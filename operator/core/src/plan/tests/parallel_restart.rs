@@ -36,6 +36,7 @@ fn outdated_fleet(
         let server = pod(&mut observed, &master).server.as_mut().unwrap();
         server.inventory = Some(Arc::new(inventory));
     }
+
     (cluster, observed)
 }
 
@@ -55,6 +56,7 @@ fn rounds(cluster: &ValidatedClusterSpec, observed: &mut ObservedCluster) -> Vec
             assert_eq!(plan.outdated, []);
             return rounds;
         }
+
         // While one of them is away, no other pod restarts.
         if let [.., away] = &pods[..] {
             let mut observed = observed.clone();
@@ -64,6 +66,7 @@ fn rounds(cluster: &ValidatedClusterSpec, observed: &mut ObservedCluster) -> Vec
             self::pod(&mut observed, away).ready = false;
             assert_eq!(restart(&super::plan(cluster, &observed)), None);
         }
+
         for pod in &pods {
             self::pod(observed, pod).revision = Some("r2".to_owned());
         }
@@ -80,6 +83,7 @@ fn half_of_the_groups_lose_a_broker_at_once_and_a_quarter_their_master() {
         ("in-three", &[4, 5, 6]),
         ("alone", &[9]),
     ];
+
     for (spec, most_rounds) in [
         (json!({"mode": "multi-master", "broker": {"groups": 10}}), 9),
         (json!({"mode": "2m-2s-async", "broker": {"groups": 10}}), 10),
@@ -95,6 +99,7 @@ fn half_of_the_groups_lose_a_broker_at_once_and_a_quarter_their_master() {
             "{:?}: {rounds:#?}",
             cluster.mode
         );
+
         let mut masters_before = 0;
         let mut slaves_before = 0;
         for round in rounds.iter().filter(|round| round[0].contains("broker")) {
@@ -109,6 +114,7 @@ fn half_of_the_groups_lose_a_broker_at_once_and_a_quarter_their_master() {
             assert!(round.len() <= 5 && masters.len() <= 2, "{round:?}");
             assert!(masters_before > 0 || masters.len() <= 1, "{round:?}");
             assert!(slaves_before > 0 || slaves <= 1, "{round:?}");
+
             masters_before += masters.len();
             slaves_before += slaves;
             let closed: BTreeSet<i32> = match cluster.mode {

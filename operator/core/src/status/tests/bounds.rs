@@ -21,6 +21,7 @@ fn largest() -> (ReconcilePlan, ObservedCluster) {
             json!({"groups": groups, "replicasPerGroup": MAX_REPLICAS_PER_GROUP, "failover": {}});
         fixtures::cluster(json!({"mode": "2m-2s-sync", "broker": broker}))
     };
+
     // Building and planning 999 groups would take most of the time of this test.
     let mut observed = healthy(&spec(1));
     let mut plan = plan(&spec(1), &observed);
@@ -66,6 +67,7 @@ fn largest() -> (ReconcilePlan, ObservedCluster) {
         pod.name = wanted.pod;
         pod
     }));
+
     (plan, observed)
 }
 

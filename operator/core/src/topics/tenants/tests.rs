@@ -70,6 +70,7 @@ fn spec() -> impl Strategy<Value = Value> {
         |(resource, actions, decision)| json!({"resource": resource, "actions": actions, "decision": decision}),
     );
     let lists = (vec(pattern(), 0..3), vec(permission, 0..3));
+
     (name(), name(), 1..6, any::<bool>(), lists).prop_map(
         |(name, parent, queues, is_super, (patterns, permissions))| {
             json!({
@@ -124,6 +125,7 @@ proptest! {
         ]));
         let of_other = ["", "%DLQ%", "%RETRY%"].map(|start| format!("{start}{other}x"));
         let foreign = Vec::from_iter(RESERVED.into_iter().chain(of_other.iter().map(String::as_str)));
+
         type Declare = fn(&str, usize, &Value) -> DesiredMetadata;
         for (kind, declare) in [
             (MetadataResourceKind::Topic, declare::<RocketTopic> as Declare),
@@ -164,6 +166,7 @@ fn a_prefix_covers_neither_another_one_nor_a_name_of_the_cluster() {
     };
     let valid = with("two", "team-b-");
     assert!(problems(&valid).is_none() && valid.validate_cel().is_ok());
+
     for (namespace, prefix, sentence) in [
         ("two", "team-", "overlaps"),
         ("one", "other-", "overlaps"),
@@ -174,6 +177,7 @@ fn a_prefix_covers_neither_another_one_nor_a_name_of_the_cluster() {
         let said = problems(&with(namespace, prefix)).unwrap();
         assert!(said.contains(sentence), "{said}");
     }
+
     assert!(with("two", "team-").validate_cel().is_err());
 }
 

@@ -308,6 +308,7 @@ fn an_image_that_has_failed_its_check_reaches_no_pod() {
         |history| history.delete("statefulsets", "demo-broker-0"),
         |history| history.edit_spec("hibernated", json!(true)),
     ];
+
     for accident in accidents {
         play("multi-master", json!({}), async |history| {
             history.edit_spec("console", json!({}));

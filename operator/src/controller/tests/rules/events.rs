@@ -249,11 +249,13 @@ impl History {
             let found = [new.clone()].into_iter().chain(fitted).find(|spec| {
                 validated(spec, self.version).is_some() && (is_new || may_follow(old, spec))
             });
+
             if let Some(spec) = found.filter(|_| new != *old) {
                 self.log.push(format!("{path}: {value}"));
                 return spec;
             }
         }
+
         old.clone()
     }
 
@@ -277,14 +279,17 @@ impl History {
         for object in OBJECTS {
             self.change_object(object);
         }
+
         if self.theme.has_tenant() {
             for object in tenants::OBJECTS {
                 self.change_object(object);
             }
         }
+
         if self.dice.below(2) == 0 {
             self.deliver_secret().await;
         }
+
         // The first spec does not fit the quota, so the user tries another one.
         if self.theme.events.contains(&LimitPods) && self.dice.below(4) == 0 {
             let room = 2 + self.dice.below(3);
@@ -292,6 +297,7 @@ impl History {
             self.some_steps(6).await?;
             self.change_cluster();
         }
+
         Ok(())
     }
 
@@ -364,6 +370,7 @@ impl History {
                 "status": operator_core::api::initial_status(),
             })
         });
+
         for _ in 0..if is_new { FIRST_FIELDS } else { 1 } {
             let (path, value) = draw(&mut self.dice, (resource, name), &[], is_new).unwrap();
             set(&mut object["spec"], &path, value);
@@ -541,6 +548,7 @@ impl History {
             (UpgradeOperator, _) => self.upgrade_operator(),
             (DeleteService | DeletePod | DeleteClaim | EmptyVolume | Evict | LoseNode, None) => {}
         }
+
         Ok(())
     }
 
@@ -626,6 +634,7 @@ impl History {
             _ if self.spec()["updates"]["policy"] == "Manual" => self.check_failed_change().await?,
             _ => {}
         }
+
         for _ in 0..EVENTS_PER_ROUND {
             let among = if self.dice.below(4) == 0 {
                 ALL_EVENTS
@@ -636,6 +645,7 @@ impl History {
             self.happen(event).await?;
             self.some_steps(4).await?;
         }
+
         self.come_to_rest().await
     }
 
@@ -653,20 +663,24 @@ impl History {
                 .all_of("statefulsets")
                 .filter_map(deletes_claims),
         );
+
         for (name, replicas) in sets {
             self.delete_claims(&name, replicas)?;
         }
+
         // A container that ends reads its file again at the next start.
         let ends = |file: Option<&str>| file.is_none_or(|file| file.contains("endsTheStart="));
         let has_ended = |(name, pod): (&String, &Value)| {
             ends(pod["metadata"]["annotations"]["started-with"].as_str()).then(|| name.clone())
         };
         let ended = Vec::from_iter(self.fake.state().all_of("pods").filter_map(has_ended));
+
         for name in ended {
             if !ends(self.file_of(&name).as_deref()) {
                 self.fake.state().delete("pods", &name);
             }
         }
+
         self.note_empty_groups();
         self.fake.tick();
         self.note_empty_groups();
@@ -681,6 +695,7 @@ impl History {
                 object["status"] = json!({"loadBalancer": {"ingress": [{"ip": "203.0.113.1"}]}});
             }
         }
+
         Ok(())
     }
 }

@@ -192,6 +192,7 @@ fn generators(plural: &str) -> Vec<(String, &'static str)> {
         "rocketbackups" => BACKUP,
         other => panic!("{other} has no generators"),
     };
+
     let mut all = Vec::new();
     for (path, values) in rows {
         let paths = ["broker", "nameServer"].map(|component| path.replace('*', component));
@@ -201,6 +202,7 @@ fn generators(plural: &str) -> Vec<(String, &'static str)> {
                 .map(|path| (path, *values)),
         );
     }
+
     if plural == "rocketclusters" {
         for component in ["broker", "nameServer", "console"] {
             all.extend(
@@ -209,6 +211,7 @@ fn generators(plural: &str) -> Vec<(String, &'static str)> {
             );
         }
     }
+
     all
 }
 
@@ -287,6 +290,7 @@ fn every_field_of_every_kind_has_a_generator() {
             set(&mut spec, &path, serde_json::from_str(values).unwrap());
             used_paths(&spec, "", &mut used);
         }
+
         let missing = Vec::from_iter(declared.difference(&used));
         assert!(
             missing.is_empty(),

@@ -186,6 +186,7 @@ impl History {
                 return SafetyRule::TrueStatus.broken("nothing goes on, and no remedy helps");
             }
         }
+
         SafetyRule::Convergence.broken("the cluster does not come to rest")
     }
 

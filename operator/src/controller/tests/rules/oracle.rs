@@ -263,6 +263,7 @@ impl History {
                 .map(|(name, set)| (name.clone(), image_of(&set["spec"]["template"])))
                 .collect(),
         };
+
         let mut groups: BTreeSet<String> = sets.keys().map(|set| (*set).clone()).collect();
         for (name, pod) in state.all_of("pods") {
             let meta = &pod["metadata"];
@@ -275,6 +276,7 @@ impl History {
                 .and_then(|map| map["data"][format!("{name}.conf")].as_str());
             let revision = sets.get(&set).map(|set| &set["status"]["updateRevision"]);
             let elects = |file: &str| file.contains("enableControllerMode");
+
             let own = PodFacts {
                 uid: meta["uid"].to_string(),
                 file: old.to_owned(),
@@ -289,11 +291,13 @@ impl History {
                 is_ignored: meta["annotations"][ANNOTATION_IGNORE] == "true",
             };
             facts.pods.insert(name.clone(), own);
+
             // A StatefulSet that is made again leaves its pods without an owner.
             if meta["ownerReferences"] == json!([]) {
                 groups.insert(set);
             }
         }
+
         for set in groups.into_iter().filter(|set| set.contains("-broker-")) {
             if state.takes_sends(&set) {
                 facts.writable.insert(set.clone());
@@ -304,6 +308,7 @@ impl History {
             let topics = state.stores.tables.get(&set).map(|own| own.topics.clone());
             facts.topics.insert(set, topics.unwrap_or_default());
         }
+
         facts
     }
 
@@ -339,6 +344,7 @@ impl History {
                 None => self.check_restart(name, before, after)?,
             }
         }
+
         for set in before
             .topics
             .keys()
@@ -346,6 +352,7 @@ impl History {
         {
             self.check_removal(set, before)?;
         }
+
         let violations = std::mem::take(&mut self.fake.state().violations);
         if let Some(lost) = violations
             .iter()
@@ -353,6 +360,7 @@ impl History {
         {
             return Data.broken(lost);
         }
+
         for kind in ["Ready", "Available"] {
             let condition = self.condition(kind);
             // A hibernated cluster is as its spec says.
@@ -364,6 +372,7 @@ impl History {
                 return TrueStatus.broken(format!("the cluster is {kind}, and no send works"));
             }
         }
+
         self.note_unused_groups(before, after);
         let degraded = self.condition("Degraded");
         if let Some(message) = degraded["message"].as_str().filter(|_| has_succeeded) {
@@ -371,6 +380,7 @@ impl History {
             self.model.rollbacks += usize::from(is_rolled_back && !self.model.is_rolled_back);
             self.model.is_rolled_back = is_rolled_back;
         }
+
         self.check_images(before, after)?;
         self.check_closed_groups(after)?;
         self.check_new_queues(before, after)?;
@@ -443,6 +453,7 @@ impl History {
                     .iter()
                     .any(|(name, pod)| pod.is_ignored && set_of(name) == other)
         };
+
         for topic in Self::last_queues(set, before, after) {
             let mut others = after
                 .groups()
@@ -455,6 +466,7 @@ impl History {
                 return Availability.broken(what);
             }
         }
+
         Ok(())
     }
 
@@ -468,17 +480,20 @@ impl History {
             .get("persistentvolumeclaims", &format!("data-{pod}"));
         let class = storage_of(&self.spec(), pod, "storageClassName");
         let has_other_class = claim.is_some_and(|claim| claim["spec"]["storageClassName"] != class);
+
         if !before.pods[pod].has_reason_to_restart && !has_new_file && !has_other_class {
             return NoSurprise.broken(format!("{pod} is restarted for nothing"));
         }
         if before.pods[pod].changes_mode {
             return Ok(());
         }
+
         if !before.has_name_server && !Self::last_queues(set_of(pod), before, after).is_empty() {
             return Availability.broken(format!(
                 "{pod} serves, and is stopped without a name server"
             ));
         }
+
         self.check_other_way(pod, before, after)
     }
 
@@ -520,6 +535,7 @@ impl History {
                 return NoSurprise.broken(format!("{set} has keys of {topic}, and is closed"));
             }
         }
+
         Ok(())
     }
 
@@ -608,6 +624,7 @@ impl History {
             return Ok(());
         }
         let state = self.fake.state();
+
         for set in (0..=MAX_GROUP).map(|group| format!("demo-broker-{group}")) {
             let may_be_given_up = self.any_spec(|spec| {
                 let scale_in = &spec["broker"]["scaleIn"];
@@ -621,6 +638,7 @@ impl History {
                 return Data.broken(format!("the volumes of {set} would go with the cluster"));
             }
         }
+
         Ok(())
     }
 
@@ -658,6 +676,7 @@ impl History {
                     self.model.has_keys.retain(|(own, _)| *own != set);
                 }
             }
+
             if state.master_of(&set).is_some() {
                 let now = clock::simulated().unwrap().as_second();
                 self.model.had_master.insert(set, now);
@@ -677,6 +696,7 @@ impl History {
                 return Security.broken(format!("{name} has the brokers' super user"));
             }
         }
+
         for (field, value, mark) in PROTECTIONS {
             let asks = |spec: &Value| {
                 spec.pointer(field)
@@ -695,6 +715,7 @@ impl History {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -706,6 +727,7 @@ impl History {
         else {
             return;
         };
+
         self.model.has_keys.retain(|(_, topic)| topic != name);
         let notes = self
             .fake
@@ -715,6 +737,7 @@ impl History {
             self.model.keeps_topic.clear();
         }
         self.model.has_lost_record |= object == notes || plural == "rocketclusters";
+
         if object == notes {
             self.model.knows_tenant_user = false;
             self.model.revoked.clear();
@@ -753,17 +776,20 @@ impl History {
                 std::mem::take(&mut store.written),
             )
         };
+
         for (kind, name) in deleted {
             if kind != MetadataResourceKind::User && !self.model.may_be_deleted.contains(&name) {
                 return Data.broken(format!("the {} {name} is deleted unasked", kind.noun()));
             }
         }
+
         for (name, entry) in &written {
             if password(entry).is_some_and(|p| self.model.revoked.contains(p)) {
                 return Security.broken("a revoked password is given to a broker");
             }
             self.check_tenant_write(name, entry)?;
         }
+
         let user = self.fake.get("rocketusers", "app").unwrap_or_default();
         if self.fake.get("secrets", "app-password").is_some() {
             return Security.broken("the operator makes a Secret that somebody else delivers");
@@ -775,6 +801,7 @@ impl History {
                 return TrueStatus.broken("a user is ready without a Secret");
             }
         }
+
         self.check_new_queues(before, &self.facts())
     }
 
@@ -790,6 +817,7 @@ impl History {
             .topics
             .keys()
             .filter(|set| !facts.writable.contains(*set));
+
         if let Some(set) = closed.find(|set| self.is_wanted_open(set)) {
             return Convergence.broken(format!("{set} takes no sends"));
         }
@@ -810,6 +838,7 @@ impl History {
                 return Convergence.broken(format!("the volume of {pod} keeps its class"));
             }
         }
+
         self.check_hand_made_topic(&facts)?;
         self.check_tenant_at_rest(&facts)?;
         let state = self.fake.state();
@@ -821,6 +850,7 @@ impl History {
         {
             return Data.broken(format!("no broker has the unread messages of {set}"));
         }
+
         for ((set, _), table) in &state.stores.metadata.tables {
             if spec["security"]["authentication"].is_object()
                 && facts.topics.contains_key(set)
@@ -832,6 +862,7 @@ impl History {
                 return Security.broken(format!("{set} accepts a revoked password"));
             }
         }
+
         for plural in ["rockettopics", "rocketconsumergroups"] {
             for (name, object) in state.all_of(plural) {
                 if object["status"]["conditions"][0]["status"] != "True"
@@ -844,6 +875,7 @@ impl History {
                 self.model.note_object(object);
             }
         }
+
         self.model.has_keys.clone_from(&self.model.keeps_topic);
         self.model
             .has_keys
@@ -864,6 +896,7 @@ impl History {
         self.model.has_lost_volumes = false;
         self.model.established_groups = facts.groups().cloned().collect();
         let is_lost = std::mem::take(&mut self.model.has_lost_last_copy);
+
         if !with.is_empty() && !without.is_empty() && !is_lost {
             return Convergence.broken(format!("{without:?} lack a topic that {with:?} have"));
         }
@@ -872,6 +905,7 @@ impl History {
             ..TopicSummary::default()
         };
         let tables = &mut self.fake.state().stores.tables;
+
         for set in without {
             let topics = &mut tables.entry(set.clone()).or_default().topics;
             topics.insert(HAND_MADE_TOPIC.to_owned(), topic);
@@ -948,6 +982,7 @@ impl History {
         let (path, value) = self.pick(&mistakes).unwrap();
         let spec = self.spec();
         let images = self.facts().images;
+
         self.fake.state().max_pods = None;
         if self.dice.below(4) == 0 {
             self.change("hibernated", json!(true)).await?;
@@ -980,6 +1015,7 @@ impl History {
         }
         let lost = &slaves[0];
         let asked = &slaves[1];
+
         self.ignore_lost_pod(lost).await?;
         self.log.push(format!("{asked} is to restart"));
         annotate(&self.fake, asked, ANNOTATION_RESTART, "in-turn");
@@ -1003,6 +1039,7 @@ impl History {
                 .all_of("statefulsets")
                 .map(|(_, set)| serde_json::from_value::<StatefulSet>(set.clone()).unwrap()),
         );
+
         // The forecast knows neither the topics on kept volumes, nor those that lost ones had.
         let has_kept_volumes = self
             .fake
@@ -1011,6 +1048,7 @@ impl History {
             .tables
             .keys()
             .any(|set| !before.topics.contains_key(set));
+
         let placement = |topic: &String| {
             let has = Vec::from_iter(
                 before
@@ -1025,6 +1063,7 @@ impl History {
         let ordered =
             BTreeMap::from_iter(before.ordered_topics().into_iter().filter_map(placement));
         let was_pending = self.condition("UpdatePending")["status"] == "True";
+
         self.model.restarted.clear();
         self.change_cluster();
         let asked = self.spec();
@@ -1043,6 +1082,7 @@ impl History {
                 .keys()
                 .filter(|topic| before.route(topic) != after.route(topic)),
         );
+
         if !restarted.iter().copied().eq(expected.restarts.keys())
             || !moved.iter().copied().eq(&expected.key_moves)
         {
@@ -1050,6 +1090,7 @@ impl History {
                 "{restarted:?} restart and {moved:?} move, not {expected:?}"
             ));
         }
+
         Ok(())
     }
 
@@ -1077,6 +1118,7 @@ impl History {
         let own = essence(self);
         let expected = essence(fresh);
         let mut names = own.keys().chain(expected.keys());
+
         match names.find(|name| own.get(*name) != expected.get(*name)) {
             Some(name) => {
                 let [own, expected] = [&own, &expected].map(|all| json!(all.get(name)));

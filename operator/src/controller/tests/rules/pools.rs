@@ -122,6 +122,7 @@ fn a_group_does_not_move_to_smaller_volumes_or_delete_a_claim_of_somebody_else()
         assert!(history.apply_remedy().await);
         history.finish_move().await
     });
+
     play("dledger", json!({}), async |history| {
         let set_class = |history: &History, class: Value| {
             history

@@ -33,6 +33,7 @@ impl History {
             (state.progress(), state.taken_ports.len(), state.max_pods)
         };
         let before = world(&self.fake);
+
         if let Some(command) = between(message, "`kubectl annotate pod ", " --overwrite`") {
             let (pods, annotation) = command.rsplit_once(' ').unwrap();
             let (name, value) = annotation.split_once('=').unwrap();
@@ -88,6 +89,7 @@ impl History {
                 json!([{"podSelector": {"matchLabels": {"retry": label}}}]),
             );
         }
+
         let helps = before != world(&self.fake);
         if helps {
             self.log.push(format!("the remedy of: {message}"));
@@ -103,6 +105,7 @@ impl History {
             .broker
             .replicas_per_group;
         let state = self.fake.state();
+
         let is_surplus = |set: &String| {
             let mut pods = state
                 .claims_of(set)

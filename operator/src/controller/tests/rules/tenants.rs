@@ -74,6 +74,7 @@ impl History {
             facts.groups().filter(has).count()
         };
         let mut has_ready_user = false;
+
         for (plural, kind, name) in OBJECTS {
             let Some(object) = self.fake.get(plural, name) else {
                 continue;
@@ -93,6 +94,7 @@ impl History {
                 return Convergence.broken(format!("{plural}/{name} has {ready}"));
             }
         }
+
         let is_revoked = !self.grants(USER) || self.fake.get("team/rocketusers", USER).is_none();
         if is_revoked
             && has_users
@@ -101,6 +103,7 @@ impl History {
         {
             return Security.broken(format!("{USER} is revoked, and stays on the brokers"));
         }
+
         self.model.knows_tenant_user |= has_ready_user;
         Ok(())
     }

@@ -84,6 +84,7 @@ async fn a_new_group_gets_a_user_without_an_object_although_it_lacks_no_topic() 
         .insert("imported".to_owned(), user);
     history.edit_spec("broker.groups", json!(2));
     rest(&mut history).await;
+
     let users = history
         .fake
         .state()

@@ -110,6 +110,7 @@ async fn many_topics_cost_one_status_write_each_and_then_almost_nothing() {
     assert_eq!(ready(&operator.fake, TOPICS, "t1199"), "True AsAsked");
     assert!(!operator.report(Event::Apply(operator.object("t0"))));
     assert_eq!(operator.reconcile(Duration::ZERO).await, counts(0, 0, &[]));
+
     // The operator's own changes have given the tables other versions.
     assert_eq!(
         operator.reconcile(RESYNC_INTERVAL).await,

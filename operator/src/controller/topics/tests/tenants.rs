@@ -244,6 +244,7 @@ async fn a_user_that_exists_is_not_taken_over() {
         },
         ..UserAccount::default()
     };
+
     let renewal = |renewal: Value| json!({"passwordRenewal": renewal});
     let forged = |account: &str| json!({"uid": format!("uid-{USERS}-t-old"), "username": account, "since": "2999-01-01T00:00:00Z"});
     for (spec, credentials) in [
@@ -346,6 +347,7 @@ async fn one_more_topic_of_a_tenant_costs_one_more_write() {
         rig.reconcile().await;
         assert_eq!(rig.fake.state().writes.len(), names.len() + 1);
     }
+
     let calls = rig.brokers.calls.lock().unwrap().clone();
     assert_eq!(
         calls
@@ -436,6 +438,7 @@ async fn retain_is_in_effect_when_the_status_says_so_although_the_cluster_is_sto
             })
         };
         stop(true);
+
         for (plural, name, policy) in [
             ("rockettopics", "own", "Retain"),
             (TOPICS, "t-gone", "Retain"),
@@ -449,6 +452,7 @@ async fn retain_is_in_effect_when_the_status_says_so_although_the_cluster_is_sto
             assert_eq!(rig.status(plural, name)["whenDeleted"], "Retain");
             rig.fake.remove(plural, name);
         }
+
         stop(false);
         rig.reconcile().await;
         assert_eq!(rig.names(), [&["own=8"], &ALL[..]].concat());

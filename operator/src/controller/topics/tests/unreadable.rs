@@ -23,6 +23,7 @@ async fn a_younger_object_changes_neither_the_topic_nor_the_accounts() {
     apply(&fake, TOPICS, "first", topic(1));
     reconcile_once(&fake, &shared).await.unwrap();
     let before = memory.tables.lock().unwrap().clone();
+
     add_unknown_field(&fake, USERS, "billing");
     add_unknown_field(&fake, TOPICS, "first");
     let unreadable = || (fake.get(USERS, "billing"), fake.get(TOPICS, "first"));
