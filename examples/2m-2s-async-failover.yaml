@@ -1,5 +1,6 @@
-# Three name servers, two masters with a slave each. A send is acknowledged when the master has the message.
-# If a master fails, the name servers promote its slave, which may lack the last messages. In 2m-2s-sync-failover.yaml none is lost.
+# Three name servers and two masters with one slave each. A message is acknowledged as soon as the master has stored it.
+# If a master fails, the name servers promote its slave. The slave may be missing the most recent messages.
+# To avoid losing these messages, use 2m-2s-sync-failover.yaml.
 apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:

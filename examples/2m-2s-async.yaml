@@ -1,5 +1,7 @@
-# Two name servers, two masters with a slave each. A send is acknowledged when the master has the message; the slave copies it shortly after. While a
-# master is down, consumers read from its slave, which may lack the last messages. In 2m-2s-sync.yaml sends wait for the slave.
+# Two name servers and two masters with one slave each. A message is acknowledged as soon as the master has stored it,
+# and the slave replicates it shortly afterwards.
+# While a master is down, consumers read from its slave, which may be missing the most recent messages.
+# To acknowledge messages only after they are replicated, use 2m-2s-sync.yaml.
 apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:

@@ -1,4 +1,5 @@
-# Two name servers, two masters with a slave each. A send is acknowledged when master and slave have the message, so the loss of one machine loses no acknowledged message.
+# Two name servers and two masters with one slave each. A message is acknowledged when both the master and its slave
+# have stored it, so no acknowledged message is lost if one machine fails.
 # While a master is down, consumers read from its slave, and producers use the other master.
 apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster

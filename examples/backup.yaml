@@ -1,7 +1,7 @@
-# Continuous backups to S3, and one on request. docs/backup.md shows how to restore them.
-# Enter your bucket below, and first create the Secret:
+# Continuous backups to S3, and one on-demand backup. docs/backup.md explains how to restore them.
+# Before you apply this file, enter your bucket below and create the Secret:
 #   kubectl create secret generic backup-s3 --from-env-file s3.env
-# with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and, outside of AWS, AWS_ENDPOINT_URL.
+# s3.env must set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION. Outside AWS, also set AWS_ENDPOINT_URL.
 apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:
@@ -19,7 +19,7 @@ spec:
       every: 30s
       keep: 7d
       secretRef: {name: backup-s3}
-      restoreWhenEmpty: true              # the same file brings the messages back after a disaster
+      restoreWhenEmpty: true              # after a disaster, applying this file again restores the messages
       drill: {every: 1d}
 ---
 apiVersion: rocketcluster.io/v1beta1

@@ -1,6 +1,6 @@
-# Clients outside of Kubernetes (docs/listeners.md). Their name server is
+# Access for clients outside Kubernetes (see docs/listeners.md). To get the name server address for these clients, run:
 #   kubectl get rocketcluster demo -o jsonpath='{.status.listeners[?(@.name=="external")].nameServers}'
-# Everybody who reaches the nodes can use this cluster: see security.yaml.
+# Anyone who can reach the nodes can use this cluster. To restrict access, see security.yaml.
 apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:
@@ -10,8 +10,8 @@ spec:
   listeners:
     - name: external
       type: NodePort
-      firstPort: 30000          # the name servers; each broker group has the next nine
-      # host: mq.example.org    # default: the node of each pod
+      firstPort: 30000          # port of the name servers; each broker group gets nine of the following ports
+      # host: mq.example.org    # default: the address of each pod's node
   nameServer:
     storage: {size: 64Mi}
   broker:

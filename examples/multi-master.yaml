@@ -1,4 +1,5 @@
-# Two name servers, two masters without slaves: when one broker is down, producers use the other. Its messages can be read again when it is back.
+# Two name servers and two masters without slaves. While one master is down, producers use the other master.
+# The messages on the failed master can be consumed again when it is back.
 apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:

@@ -1,6 +1,5 @@
-# A starting point for production. Read docs/limitations.md, and size it with your own load.
-# Needs three nodes, the chart's value clusters.security=true, and the bucket and Secret that
-# backup.yaml describes.
+# A starting point for production. Read docs/limitations.md, and size the cluster by testing with your own workload.
+# Requires three nodes, the Helm chart value clusters.security=true, and the bucket and Secret described in backup.yaml.
 apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:
@@ -12,7 +11,7 @@ spec:
     tls: {}
   networkPolicy:
     clients:
-    - podSelector: {}         # the pods of this namespace
+    - podSelector: {}         # all pods in this namespace
     - namespaceSelector: {matchLabels: {rocketmq-client: "true"}}
   updates:
     maintenanceWindows:

@@ -1,6 +1,6 @@
-# TLS and users (docs/security.md). Needs the chart's value clusters.security=true.
-# The operator creates certificates and passwords. The application finds its own in the Secret
-# billing-rocketmq-user, and ca.crt in the Secret demo-rocketmq-tls.
+# TLS and users (see docs/security.md). Requires the Helm chart value clusters.security=true.
+# The operator generates the certificates and passwords. The application's credentials are in the Secret
+# billing-rocketmq-user, and the CA certificate (ca.crt) is in the Secret demo-rocketmq-tls.
 apiVersion: rocketcluster.io/v1beta1
 kind: RocketCluster
 metadata:

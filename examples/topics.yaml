@@ -1,12 +1,13 @@
-# A topic and a consumer group of the cluster `demo`, which any of the other examples creates. The operator creates them on all broker groups, and restores
-# what somebody changes. With `whenDeleted: Delete` they are deleted with their objects.
+# A topic and a consumer group for the cluster `demo`, which the other examples create (except production.yaml).
+# The operator creates the topic and the group on all broker groups, and reverts any manual changes to them.
+# If you set `whenDeleted: Delete`, deleting a resource also deletes the topic or group from the brokers.
 apiVersion: rocketcluster.io/v1beta1
 kind: RocketTopic
 metadata:
   name: orders
 spec:
   clusterRef: {name: demo}
-  queues: 8                 # in each broker group
+  queues: 8                 # per broker group
 ---
 apiVersion: rocketcluster.io/v1beta1
 kind: RocketConsumerGroup
@@ -14,4 +15,4 @@ metadata:
   name: billing
 spec:
   clusterRef: {name: demo}
-  maxRetries: 5             # then a message that fails goes to the dead-letter topic
+  maxRetries: 5             # after 5 retries, a failed message goes to the dead-letter topic

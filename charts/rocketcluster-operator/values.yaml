@@ -1,40 +1,42 @@
-# README.md lists these values; it is made from this file and values.schema.json.
-# The images are <repository>/operator, <repository>/mqnamesrv, <repository>/mqbroker and, for consoles, <repository>/rocketctl, with the same tag.
+# README.md has a table of these values, which is generated from this file and values.schema.json.
+# The images are <repository>/operator, <repository>/mqnamesrv, <repository>/mqbroker and, for consoles,
+# <repository>/rocketctl. They all use the same tag.
 image:
   repository: rocketcluster
   tag: ""               # default: the chart's appVersion
-  digest: ""            # pins the operator's own image, such as sha256:0123...
+  digest: ""            # pins the operator image, for example sha256:0123...
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-nameOverride: ""        # follows the name of the release in the names of objects
-fullnameOverride: ""    # replaces both; it also names the Lease, so do not change it in a running installation
+nameOverride: ""        # suffix that follows the release name in object names
+fullnameOverride: ""    # replaces the whole name, including that of the Lease; do not change it in a running installation
 commonLabels: {}
 
-# A Lease decides which replica leads. The others take over when it stops.
+# The replicas elect a leader through a Lease. If the leader stops, another replica takes over.
 replicas: 1
 
-# Another installation in the same cluster needs install: false, and each needs its own watchNamespaces.
+# To install the chart more than once in a Kubernetes cluster, set install: false in the additional installations,
+# and give each installation its own watchNamespaces.
 crds:
-  install: true         # the definition stays when the chart is uninstalled, with all RocketClusters
+  install: true         # the CRDs and all RocketClusters are kept when the chart is uninstalled
 aggregatedRoles:
-  create: true          # lets the roles admin and edit of a namespace change RocketClusters, and view read them
+  create: true          # lets the built-in admin and edit roles change RocketClusters, and the view role read them
 
-# Namespaces to watch; empty: all. With a list, the operator needs no cluster-wide permissions for workloads.
-# The list must also have the namespaces of tenants.
+# Namespaces to watch. If empty, the operator watches all namespaces. With a list, the operator needs no cluster-wide
+# permissions for workloads. The list must include the namespaces of tenants.
 watchNamespaces: []
 
 # Defaults for the pods of all clusters
 clusters:
   imagePullSecrets: []  # names of Secrets, which must exist in the namespace of each cluster
-  security: false       # lets the operator read and make Secrets, which clusters with spec.security need
-  userId: 10001         # 0 for OpenShift, which chooses the user itself, also for the operator's pod
+  security: false       # lets the operator read and create Secrets; required for clusters that set spec.security
+  userId: 10001         # set to 0 on OpenShift, which assigns the user ID itself, including for the operator pod
 
 log:
-  level: info           # as RUST_LOG: info, debug, operator=debug,kube=warn, ...
+  level: info           # RUST_LOG syntax, for example "info", "debug" or "operator=debug,kube=warn"
   format: json          # json or text
 traces:
-  endpoint: ""          # an OpenTelemetry collector for traces of reconciles (OTLP over gRPC), such as http://collector.monitoring:4317
+  endpoint: ""          # OpenTelemetry collector (OTLP over gRPC) for reconciliation traces, such as http://collector.monitoring:4317
 
 resources:
   requests: {cpu: 10m, memory: 32Mi}
@@ -58,12 +60,12 @@ priorityClassName: ""
 podDisruptionBudget:
   enabled: false        # useful with two or more replicas
 networkPolicy:
-  enabled: false        # allows only connections to the port of metrics and probes
+  enabled: false        # allows incoming connections only to the port for metrics and probes
   egress:
-    enabled: false      # allows only connections to DNS, to the API server (ports 443 and 6443) and to the pods of clusters
+    enabled: false      # allows outgoing connections only to DNS, the API server (ports 443 and 6443) and cluster pods
     additionalRules: []
 
-# Monitoring, see docs/monitoring.md. The first three need the Prometheus operator's CRDs.
+# Monitoring (see docs/monitoring.md). serviceMonitor, podMonitor and prometheusRule require the Prometheus Operator CRDs.
 serviceMonitor:         # metrics of the operator
   enabled: false
   interval: 30s
@@ -72,11 +74,11 @@ podMonitor:             # metrics of all brokers and name servers
   enabled: false
   interval: 30s
   labels: {}
-prometheusRule:         # alerts; they need both monitors
+prometheusRule:         # alerts; requires both serviceMonitor and podMonitor
   enabled: false
   labels: {}
-  disabled: []          # names of alerts that you do not want
-dashboards:             # ConfigMaps, which Grafana's sidecar finds by their label
+  disabled: []          # names of alerts to disable
+dashboards:             # dashboard ConfigMaps, which the Grafana sidecar finds by label
   enabled: false
   labels: {grafana_dashboard: "1"}
   annotations: {}
