@@ -78,7 +78,10 @@ jobs:
       run: cat up.log
     # Kills and disturbs the operator at random. A failure names the seed that repeats it.
     - if: matrix.os == 'ubuntu-24.04'
-      run: RUNS=3000 SEEDS=50 CRASH_AT_EVERY_WRITE=1 cargo test --profile system --locked -p operator --lib -- any_ may_die
+      run: |
+        run=(cargo test --profile system --locked -p operator --lib --)
+        SIMULATION_SEEDS=0..3000 "${run[@]}" any_run_
+        SIMULATION_SEEDS=0..50 CRASH_AT_EVERY_WRITE=1 "${run[@]}" any_ may_die --skip any_run_
 
   clients:
     runs-on: ubuntu-24.04
